@@ -1,6 +1,9 @@
 //! Changes of disruption budgets, and the rule for units that a new unit file interrupts.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use muster_base::ids::UnitName;
 use muster_client::{Client, ClientError, Swap};
@@ -13,6 +16,8 @@ use muster_schedule::disruption::{
 };
 
 use super::OpsError;
+
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 pub(super) fn require_budget_name(name: &str) -> Result<(), OpsError> {
     let invalid =
@@ -67,6 +72,30 @@ pub async fn budget_exists(client: &Client, name: &str) -> Result<bool, ClientEr
 /// Removes a budget, even if its key was replaced with a directory. Returns whether it existed.
 pub async fn remove_budget(client: &Client, name: &str) -> Result<bool, ClientError> {
     Ok(budget::is_name(name) && client.delete_if_present(&budget::record_key(name), true).await?)
+}
+
+/// Repeats `attempt`, for up to `patience`, while it fails for a unit because a budget has no room or the store is away.
+/// `notify` gets a line for the user.
+pub async fn wait_for_budgets<'a, T>(
+    patience: Duration,
+    notify: fn(&str),
+    attempt: impl AsyncFn() -> Result<T, Box<(&'a UnitName, OpsError)>>,
+) -> Result<T, OpsError> {
+    let (began, mut is_wait_reported) = (Instant::now(), false);
+    loop {
+        let (unit, reason) = match attempt().await.map_err(|refusal| *refusal) {
+            Err((unit, OpsError::OverBudget(reason))) => (unit, reason),
+            Err((unit, OpsError::Store(error))) if error.is_unavailable() => (unit, error.to_string()),
+            outcome => return outcome.map_err(|(_, error)| error),
+        };
+        if began.elapsed() >= patience {
+            return Err(OpsError::refused(unit, format!("timed out: {reason}; use --force to override")));
+        }
+        if !std::mem::replace(&mut is_wait_reported, true) {
+            notify(&format!("{unit}: waiting for {reason}"));
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
 }
 
 /// Explains why the running ones among `units` cannot stop at once even if all slots of `budgets` are free.

@@ -11,7 +11,8 @@ use muster_client::Client;
 use muster_cluster::ClusterView;
 use muster_cluster::view::placement_notes::placement_notes;
 use muster_cluster::view::secrets::changed_versions;
-use muster_schedule::disruption::{BudgetError, budget_slots_for_stop, read_budgets, reserve_slots};
+use muster_model::records::unit::DesiredUnitState;
+use muster_schedule::disruption::{budget_slots_for_stop, read_budgets, reserve_slots};
 use muster_schedule::{self as schedule, PlacementAction};
 
 use self::plan::{replicas_or_self, running_replicas_or_self, should_be_running, stored_record};
@@ -21,7 +22,7 @@ use super::conditions::dependency_depths;
 use super::unit::admission::{ChangeOrigin, FORMER_JOB_NOTE, require_allowed_names, require_one_schedule};
 use super::unit::plan::Plan;
 use super::unit::records::edit_record;
-use super::{OpsError, read_stored_unit_file, text_with_stored_versions};
+use super::{ChangeRequest, OpsError, read_stored_unit_file, text_with_stored_versions};
 
 pub use plan::{ApplyAction, ApplyPlan, ApplyStep, FolderFile, UnitFolder};
 
@@ -61,21 +62,19 @@ pub async fn plan_folder(
 }
 
 /// Applies the rules about units to all steps, and adds notes about placements. Fails if a step would stop more units at
-/// once than a disruption budget allows even with all its slots free.
+/// once than a disruption budget allows even with all its slots free. `companions` submit services from outside the folder.
 pub async fn check_folder_plan(
     client: &Client,
     plan: &mut ApplyPlan,
     folder: &UnitFolder,
     view: &ClusterView,
+    companions: Vec<ChangeRequest>,
     caller: ChangeOrigin,
 ) -> Result<(), OpsError> {
     let budgets = if caller.ignores_budgets { Vec::new() } else { read_budgets(client).await? };
-    // A step's last change with a file leads to the same record as the whole step, but for the replica count.
-    let outcome = |step: &ApplyStep| {
-        step.unit_changes(folder).into_iter().reduce(|last, it| if it.file.is_some() { it } else { last })
-    };
     let caller = ChangeOrigin { retired: plan.orphans.clone(), ..caller };
-    let checked = Plan::all_or_nothing(client, plan.changes().filter_map(outcome).collect(), caller).await?;
+    let changes = plan.changes().map(|step| step.change(folder)).chain(companions).collect();
+    let mut checked = Plan::all_or_nothing(client, changes, caller).await?;
     let mut cluster = view.clone();
     let refuse_excess = |action: &str, units: &[UnitName]| {
         let refusal = |excess| format!("cannot {action}: {excess}; use --force to override");
@@ -91,7 +90,7 @@ pub async fn check_folder_plan(
         plan.pruned_units().iter().flat_map(|unit| replicas_or_self(view, unit)).collect();
     refuse_excess("prune", &pruned)?;
     checked.check_global_stops(client).await?;
-    add_consequences(plan, &checked);
+    add_consequences(plan, &mut checked);
     checked.simulate(&mut cluster);
     add_placement_notes(plan, &cluster);
     let notes = checked.condition_notes(client).await?;
@@ -106,8 +105,11 @@ pub async fn check_folder_plan(
             step.notes
                 .extend(changed.map(|(name, from, to)| format!("secret {name}: version {from} -> {to}")));
         }
-        step.depth = depths.get(&step.unit).copied().unwrap_or_default();
+        // A new unit that is only stored runs nothing, and a timer or socket may need it.
+        let runs_nothing = step.action == ApplyAction::Create && step.desired == DesiredUnitState::Inactive;
+        step.depth = depths.get(&step.unit).copied().filter(|_| !runs_nothing).unwrap_or_default();
     }
+    plan.checked = checked;
     Ok(())
 }
 
@@ -117,7 +119,7 @@ pub async fn reserve_next_round<'a>(
     client: &Client,
     pending: &[&'a ApplyStep],
     view: &ClusterView,
-) -> Result<Vec<&'a ApplyStep>, (&'a UnitName, Box<BudgetError>)> {
+) -> Result<Vec<&'a ApplyStep>, Box<(&'a UnitName, OpsError)>> {
     let (mut changed, mut revived, mut refusal) = (Vec::new(), Vec::new(), None);
     let depth = pending.iter().map(|step| step.depth).min();
     for step in pending {
@@ -130,7 +132,7 @@ pub async fn reserve_next_round<'a>(
                 revived.push(*step)
             }
             Ok(()) => changed.push(*step),
-            Err(error) => refusal = refusal.or(Some((&step.unit, Box::new(error)))),
+            Err(error) => refusal = refusal.or(Some(Box::new((&step.unit, error.into())))),
         }
     }
     let round = if changed.is_empty() { revived } else { changed };
@@ -199,16 +201,13 @@ async fn units_equal_after_normalizing(
 }
 
 /// Shows each consequence beside its unit. It stays a warning if the unit is not in the folder.
-fn add_consequences(plan: &mut ApplyPlan, checked: &Plan) {
-    plan.warnings.clone_from(&checked.warnings);
+fn add_consequences(plan: &mut ApplyPlan, checked: &mut Plan) {
     plan.questions.extend_from_slice(&checked.questions);
-    plan.empty_starts.clone_from(&checked.consequences.empty_starts);
-    plan.is_data_unchecked = checked.consequences.is_data_unchecked;
     for ((unit, text), warning) in checked.consequences.notes.iter().zip(checked.consequences.warnings()) {
         let is_its_step =
             |step: &&mut ApplyStep| step.unit == *unit || Some(&step.unit) == unit.template().as_ref();
         let Some(step) = plan.steps.iter_mut().find(is_its_step) else { continue };
-        plan.warnings.retain(|it| *it != warning);
+        checked.warnings.retain(|it| *it != warning);
         step.notes.push(if step.unit == *unit { text.clone() } else { warning });
     }
 }

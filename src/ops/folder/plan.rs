@@ -16,7 +16,7 @@ use muster_model::unitfile::{self, quadlet, trigger};
 
 use crate::preview::plan_id;
 use crate::unit::change::{ChangeRequest, Replaces, UnitCommand};
-use crate::{OpsError, ParsedUnit, parse_unit};
+use crate::{OpsError, ParsedUnit, Plan, parse_unit};
 
 pub struct UnitFolder {
     pub files: BTreeMap<UnitName, FolderFile>,
@@ -95,25 +95,24 @@ pub struct ApplyStep {
 }
 
 impl ApplyStep {
-    /// Returns the changes that make up the step, in order. A new file replaces only the one that the plan has shown.
-    pub fn unit_changes(&self, folder: &UnitFolder) -> Vec<ChangeRequest> {
+    /// Returns the change that gives the unit its file and state. A new file replaces only the one that the plan has shown.
+    pub fn change(&self, folder: &UnitFolder) -> ChangeRequest {
         let has_new_file = matches!(self.action, ApplyAction::Create | ApplyAction::Update);
         let file = folder.files.get(&self.unit).filter(|_| has_new_file).map(|it| it.parsed.clone());
-        let requests: &[UnitCommand] = match (self.action, self.desired) {
-            (ApplyAction::Prune, _) => &[UnitCommand::Destroy],
-            (ApplyAction::Scale | ApplyAction::Unchanged, _) => &[],
-            (_, DesiredUnitState::Launched) => &[UnitCommand::Start],
-            (_, DesiredUnitState::Inactive) => &[UnitCommand::Submit],
-            (_, DesiredUnitState::Loaded) if has_new_file => &[UnitCommand::Submit, UnitCommand::Load],
-            (_, DesiredUnitState::Loaded) => &[UnitCommand::Load],
+        let request = match (self.action, self.scale_to, self.desired) {
+            (ApplyAction::Prune, ..) => UnitCommand::Destroy,
+            (ApplyAction::Scale, Some(count), _) => UnitCommand::Scale(count),
+            (.., DesiredUnitState::Launched) => UnitCommand::Start,
+            (.., DesiredUnitState::Loaded) => UnitCommand::Load,
+            (.., DesiredUnitState::Inactive) => UnitCommand::Submit,
         };
-        let change = |request: &UnitCommand| {
-            let replaces = Replaces::Seen(self.stored_hash.clone());
-            ChangeRequest { unit: self.unit.clone(), request: *request, file: file.clone(), replaces }
-        };
-        let scale =
-            self.scale_to.map(|count| ChangeRequest::new(self.unit.clone(), UnitCommand::Scale(count)));
-        requests.iter().map(change).chain(scale).collect()
+        let replaces = Replaces::Seen(self.stored_hash.clone());
+        ChangeRequest { unit: self.unit.clone(), request, file, replaces }
+    }
+
+    /// Returns the change that restores the file's count of replicas. It follows [`Self::change`], or is the same.
+    pub(super) fn scale(&self) -> Option<ChangeRequest> {
+        Some(ChangeRequest::new(self.unit.clone(), UnitCommand::Scale(self.scale_to?)))
     }
 }
 
@@ -128,11 +127,8 @@ pub struct ApplyPlan {
     /// Whether units have been applied under `folder_name`, and this folder lacks most of them, but has others.
     pub is_folder_unfamiliar: bool,
     pub questions: Vec<String>,
-    /// Set by the check of the plan. Applying the steps repeats them.
-    pub warnings: Vec<String>,
-    /// The check of the plan copies these two from its [`Consequences`](crate::unit::consequences::Consequences).
-    pub empty_starts: Vec<UnitName>,
-    pub is_data_unchecked: bool,
+    /// The effects of the changes, and then of the services that their timers and sockets need. Set by the check of the plan.
+    pub checked: Plan,
 }
 
 impl ApplyPlan {
@@ -193,14 +189,31 @@ impl ApplyPlan {
             orphans,
             is_folder_unfamiliar,
             questions,
-            warnings: Vec::new(),
-            empty_starts: Vec::new(),
-            is_data_unchecked: false,
+            checked: Plan::default(),
         }
     }
 
     pub fn changes(&self) -> impl Iterator<Item = &ApplyStep> {
         self.steps.iter().filter(|step| step.action != ApplyAction::Unchanged)
+    }
+
+    /// Returns the writes that carry out `steps`, in the order in which systemd needs their units.
+    pub fn batches(&self, steps: &[&ApplyStep]) -> [Vec<ChangeRequest>; 4] {
+        let [mut stored, mut loaded, mut started, mut scaled]: [Vec<_>; 4] = Default::default();
+        let changes = self.changes().zip(self.checked.effects.iter().map(|it| it.change.clone()));
+        for (step, change) in changes.filter(|(step, _)| steps.contains(step)) {
+            if change.request == UnitCommand::Load && change.file.is_some() {
+                stored.push(ChangeRequest { request: UnitCommand::Submit, ..change.clone() });
+            }
+            match change.request {
+                UnitCommand::Destroy | UnitCommand::Submit => stored.push(change),
+                UnitCommand::Load => loaded.push(change),
+                UnitCommand::Scale(_) => {}
+                _ => started.push(change),
+            }
+            scaled.extend(step.scale());
+        }
+        [stored, loaded, started, scaled]
     }
 
     pub fn pruned_units(&self) -> Vec<UnitName> {

@@ -23,7 +23,7 @@ use crate::adoption::require_not_adopted;
 use crate::budget::{check_global_stops, check_interruption};
 use crate::conditions::describe_waits;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Plan {
     /// The accepted changes, in the caller's order.
     pub effects: Vec<UnitEffect>,
@@ -95,6 +95,21 @@ impl Plan {
             }
             _ => Err(plan.refusals.remove(0).1),
         }
+    }
+
+    /// Returns the plan for some `changes` that lead to this one's effects, on the present records. The files get the newest
+    /// secrets, and only the budgets are checked again.
+    pub async fn part(&self, client: &Client, changes: &[ChangeRequest]) -> Result<Self, OpsError> {
+        let units = Vec::from_iter(changes.iter().map(|it| it.unit.clone()));
+        let (records, context) = (UnitRecords::read(client, &units).await?, WriteContext::default());
+        let mut changes = changes.to_vec();
+        pin_secrets(client, &records, &mut changes)
+            .await?
+            .into_iter()
+            .try_for_each(|(_, error)| Err(error))?;
+        let effects = changes.iter().map(|it| it.effect(&records, &context)).collect::<Result<_, _>>()?;
+        let part = Self { effects, records, caller: self.caller.clone(), ..Self::default() };
+        part.check_budgets(client).await.map(|_| part)
     }
 
     /// Returns a note for each started unit that would wait for a condition.

@@ -2,10 +2,8 @@
 
 use std::ffi::OsString;
 use std::io::{IsTerminal, Read};
-use std::time::Duration;
 
 use serde_json::json;
-use tokio::time::Instant;
 
 use muster_base::ids::{SecretName, UnitName};
 use muster_client::Client;
@@ -13,6 +11,7 @@ use muster_cluster::view::secrets::{is_selected, restore_command};
 use muster_cluster::view::update_status::{UpdateState, outdated_pending_copy};
 use muster_cluster::{AwaitedUnitState, ClusterView};
 use muster_model::records::secret::{MAX_SECRET_BYTES, SecretValue, SetSecretRequest};
+use muster_ops::budget::wait_for_budgets;
 use muster_ops::secret::{self, SecretStep};
 use muster_ops::{ChangeOrigin, OpsError, UnitEffect, current_revision, read_update_status};
 
@@ -21,8 +20,6 @@ use crate::terminal::consent::Consent;
 use crate::terminal::password;
 use crate::terminal::say::MessageStyle;
 use crate::{Failure, Format};
-
-const BUDGET_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Store a new version of a secret and update the units that use it
 ///
@@ -227,24 +224,18 @@ async fn submit_within_budgets(
     SetArgs { how, consent, .. }: &SetArgs,
 ) -> Result<UnitEffect, Failure> {
     let mut caller = ChangeOrigin { ignores_budgets: how.force, ..ChangeOrigin::default() };
-    let (began, mut is_wait_reported) = (Instant::now(), false);
+    let patience = how.wait.unwrap_or(DEFAULT_TIMEOUT);
     loop {
-        let reason = match secret::update_unit(client, view, unit, revision, &caller).await {
-            Err(OpsError::OverBudget(reason)) => reason,
+        let update = async || {
+            secret::update_unit(client, view, unit, revision, &caller).await.map_err(|it| (unit, it).into())
+        };
+        match wait_for_budgets(patience, |notice| errln!("{notice}"), update).await {
             Err(OpsError::Unconfirmed(questions)) => {
-                consent.confirm(questions.iter().map(|question| format!("{unit}: {question}")))?;
-                caller.has_confirmed = true;
-                continue;
+                consent.confirm(questions.iter().map(|it| format!("{unit}: {it}")))?
             }
             outcome => return Ok(outcome?),
-        };
-        if began.elapsed() >= how.wait.unwrap_or(DEFAULT_TIMEOUT) {
-            return Err(Failure::new(format!("{unit}: timed out: {reason}; use --force to override")));
         }
-        if !std::mem::replace(&mut is_wait_reported, true) {
-            errln!("{unit}: waiting for {reason}");
-        }
-        tokio::time::sleep(BUDGET_RETRY_DELAY).await;
+        caller.has_confirmed = true;
     }
 }
 

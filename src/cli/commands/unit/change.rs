@@ -10,7 +10,6 @@ use muster_loader::{
     differs_from_stored, find_companion, find_unit_file, pod_arguments, require_local_file, unit_name,
     verify_new_files, verify_unit_texts,
 };
-use muster_ops::folder::ApplyPlan;
 use muster_ops::placement::submitted_requirements;
 use muster_ops::{
     self as ops, ChangeOrigin, ChangeRequest, OpsError, Plan, Replaces, UnitCommand, UnitEffect, UnitRecords,
@@ -37,7 +36,7 @@ pub(super) struct Safeguards {
 }
 
 impl Safeguards {
-    fn check_data(self, plan: &Plan) -> Result<(), Failure> {
+    pub(super) fn check_data(self, plan: &Plan) -> Result<(), Failure> {
         self.data.check(&plan.consequences.empty_starts, plan.consequences.is_data_unchecked)
     }
 
@@ -224,8 +223,6 @@ pub(super) struct Changes {
     /// Services that are submitted because a requested timer or socket needs them.
     companions: Vec<ChangeRequest>,
     failures: Vec<(String, Failure)>,
-    /// The warnings of a larger plan that these changes are part of. Its other parts may remove the reason for a warning.
-    warnings_of_whole: Option<Vec<String>>,
     safeguards: Safeguards,
     /// Questions beside those of the plan.
     questions: Vec<String>,
@@ -236,22 +233,8 @@ impl Changes {
         Self { requested: requested.into_iter().collect(), safeguards, ..Self::default() }
     }
 
-    /// The user has answered the questions of `whole`.
-    pub(crate) fn part_of(whole: &ApplyPlan) -> Self {
-        Self {
-            warnings_of_whole: Some(whole.warnings.clone()),
-            safeguards: Consent { yes: true }.into(),
-            ..Self::default()
-        }
-    }
-
     /// Adds the change for `argument`, and the service that its unit needs from the same directory.
-    pub(crate) async fn add(
-        &mut self,
-        client: &Client,
-        argument: &str,
-        change: Result<ChangeRequest, Failure>,
-    ) {
+    async fn add(&mut self, client: &Client, argument: &str, change: Result<ChangeRequest, Failure>) {
         let add = async {
             let change = change?;
             if let Some(service) = find_companion(client, argument, &change).await? {
@@ -283,7 +266,7 @@ impl Changes {
         dry_run: &DryRunArgs,
         wait_args: WaitArgs,
     ) -> Result<(), Failure> {
-        let Self { requested, companions, mut failures, warnings_of_whole, safeguards, questions } = self;
+        let Self { requested, companions, mut failures, safeguards, questions } = self;
         let Some(request) = requested.first().map(|it| it.request) else {
             return combine_failures(label_failures_by_unit(failures));
         };
@@ -299,11 +282,6 @@ impl Changes {
                 .then(|| Failure::new(format!("not {}: {accepted}", request.words().1)));
             return combine_failures(label_failures_by_unit(failures).into_iter().chain(rest).collect());
         }
-        if let Some(whole) = warnings_of_whole {
-            plan.warnings.retain(|warning| {
-                whole.contains(warning) || plan.consequences.warnings().any(|own| own == *warning)
-            });
-        }
         print_warnings(client, &plan).await.map_err(abort)?;
         safeguards.check_data(&plan)?;
         if dry_run.needs_plan() {
@@ -314,33 +292,45 @@ impl Changes {
         }
         safeguards.consent.confirm(questions.iter().chain(&plan.questions))?;
         plan.confirm();
-        let (mut goals, mut restarts) = (Vec::new(), Vec::new());
-        for (unit, outcome) in plan.apply(client).await.map_err(abort)? {
-            match outcome {
-                Err(error) => failures.push((unit.to_string(), error.into())),
-                Ok(effect) if units.contains(&unit) => {
-                    print_effect(&effect)?;
-                    goals.extend(effect.goals());
-                    restarts.extend(effect.restart_id().map(|id| (unit, id)));
-                }
-                Ok(effect) if effect.before.is_none() && !unit.is_template() => {
-                    errln!("{unit}: submitted with its timer")
-                }
-                Ok(_) => {}
-            }
-        }
-        let waited = match request {
-            UnitCommand::Submit => Ok(()),
-            UnitCommand::Scale(_) if !wait_args.no_block => {
-                wait_for_unit_states(client, goals.into_iter().collect_map(), wait_args).await
-            }
-            _ => wait_for_states_and_updates(client, goals, wait_args).await,
-        };
-        let restarted = watch_restarts(client, &restarts, wait_args).await;
-        combine_failures(
-            label_failures_by_unit(failures).into_iter().chain(waited.err()).chain(restarted.err()).collect(),
-        )
+        apply_and_wait(client, plan, request, &units, wait_args).await
     }
+}
+
+/// Applies a confirmed plan, prints the results of the requested `units`, and waits until they have taken effect.
+pub(super) async fn apply_and_wait(
+    client: &Client,
+    plan: Plan,
+    request: UnitCommand,
+    units: &[UnitName],
+    wait_args: WaitArgs,
+) -> Result<(), Failure> {
+    let abort = |error: OpsError| append_unprocessed_units(request.words().1, units)(error.into());
+    let (mut goals, mut restarts, mut failures) = (Vec::new(), Vec::new(), Vec::new());
+    for (unit, outcome) in plan.apply(client).await.map_err(abort)? {
+        match outcome {
+            Err(error) => failures.push((unit.to_string(), error.into())),
+            Ok(effect) if units.contains(&unit) => {
+                print_effect(&effect)?;
+                goals.extend(effect.goals());
+                restarts.extend(effect.restart_id().map(|id| (unit, id)));
+            }
+            Ok(effect) if effect.before.is_none() && !unit.is_template() => {
+                errln!("{unit}: submitted with its timer")
+            }
+            Ok(_) => {}
+        }
+    }
+    let waited = match request {
+        UnitCommand::Submit => Ok(()),
+        UnitCommand::Scale(_) if !wait_args.no_block => {
+            wait_for_unit_states(client, goals.into_iter().collect_map(), wait_args).await
+        }
+        _ => wait_for_states_and_updates(client, goals, wait_args).await,
+    };
+    let restarted = watch_restarts(client, &restarts, wait_args).await;
+    combine_failures(
+        label_failures_by_unit(failures).into_iter().chain(waited.err()).chain(restarted.err()).collect(),
+    )
 }
 
 /// Prints the result of a request that is complete once it is stored.

@@ -13,14 +13,12 @@ use muster_base::util::text::{abridged_list, shell_word};
 use muster_client::Client;
 use muster_cluster::ClusterView;
 use muster_cluster::view::update_status::UpdateStatus;
-use muster_loader::{read_folder, verify_unit_texts};
+use muster_loader::{find_companion, read_folder, verify_unit_texts};
 use muster_ops::folder::{ApplyAction, ApplyPlan, UnitFolder, check_folder_plan, plan_folder};
 
 use super::preview::CHANGES_FOUND_EXIT_STATUS;
-use super::require_data::DataArgs;
 use super::update_watch::watch_update;
 use super::{DryRunArgs, WaitArgs, change, first_checks};
-use crate::terminal::consent::Consent;
 
 use crate::terminal::say::print_warning;
 use crate::terminal::{say, table};
@@ -56,10 +54,7 @@ pub(crate) struct Args {
     how: WaitArgs,
 
     #[command(flatten)]
-    data: DataArgs,
-
-    #[command(flatten)]
-    consent: Consent,
+    safeguards: change::Safeguards,
 }
 
 pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
@@ -83,21 +78,16 @@ pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         } else {
             print_plan(&plan, &folder, args.caution.dry_run)?;
         }
+        plan.checked.warnings.iter().for_each(|warning| print_warning(warning));
         if args.caution.dry_run {
-            for warning in &plan.warnings {
-                errln!("muster: warning: {warning}");
-            }
             require_no_failed_update(&plan, &view)?;
-            args.data.check(&plan.empty_starts, plan.is_data_unchecked)?;
+        }
+        args.safeguards.check_data(&plan.checked)?;
+        if args.caution.dry_run {
             return if has_changes { Err(Failure::with_code(CHANGES_FOUND_EXIT_STATUS, "")) } else { Ok(()) };
         }
-        let allowed = args.data.check(&plan.empty_starts, plan.is_data_unchecked);
-        if allowed.is_err() || !plan.questions.is_empty() && !args.consent.yes {
-            plan.warnings.iter().for_each(|warning| print_warning(warning));
-        }
-        allowed?;
-        args.consent.confirm(&plan.questions)?;
-        execute::execute(&client, &plan, &folder, &view, args.how).await?;
+        args.safeguards.consent.confirm(&plan.questions)?;
+        execute::execute(&client, &plan, &view, args.how).await?;
         let changed =
             plan.changes().filter_map(|it| Some((&it.unit, &folder.files.get(&it.unit)?.parsed.record)));
         first_checks::wait_for_new_copies(&client, &settings, &Vec::from_iter(changed), &view, args.how)
@@ -163,7 +153,15 @@ async fn build_plan(
     let texts = changed
         .filter_map(|step| Some((step.unit.clone(), folder.files.get(&step.unit)?.parsed.text.clone())));
     verify_unit_texts(&texts.collect::<Vec<_>>(), print_warning).await?;
-    check_folder_plan(client, &mut plan, folder, &view, change::caller(args.how.force)).await?;
+    let mut companions = Vec::new();
+    for (step, file) in plan.changes().filter_map(|step| Some((step, folder.files.get(&step.unit)?))) {
+        let record = &file.parsed.record;
+        let mut needed = record.service_template.iter().chain(&record.options.job.service);
+        if needed.any(|service| !folder.files.contains_key(service)) {
+            companions.extend(find_companion(client, &file.path, &step.change(folder)).await?);
+        }
+    }
+    check_folder_plan(client, &mut plan, folder, &view, companions, change::caller(args.how.force)).await?;
     Ok((plan, view))
 }
 
