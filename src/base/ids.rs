@@ -1,6 +1,8 @@
 //! Validated identifiers. A value of one of these types is always well formed.
 
 use std::fmt;
+use std::hash::{Hash, Hasher};
+use std::ops::Deref;
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -12,7 +14,7 @@ use serde::{Deserialize, Serialize};
 /// locksmith, where an operator can take the reboot lock under an arbitrary id.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct MachineId(Arc<str>);
+pub struct MachineId(SortKey);
 
 /// Name of a systemd unit, template or instance.
 ///
@@ -20,7 +22,7 @@ pub struct MachineId(Arc<str>);
 /// suffix that systemd knows (systemd.unit(5)).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct UnitName(Arc<str>);
+pub struct UnitName(SortKey);
 
 /// Id shared by all certificates of one machine or user: 16 lower-case hex digits. It is assigned with the first
 /// certificate and kept on renewal, so revoking the id revokes all those certificates.
@@ -32,6 +34,44 @@ pub struct AdmissionId(Box<str>);
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct SecretName(Arc<str>);
+
+/// A shared text without NUL that is quick to compare. The model of a large cluster spends much of its time searching maps
+/// by name, and most names differ in their first bytes.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct SortKey {
+    /// The first 16 bytes, padded with zeros, as big-endian numbers. They sort as the text does.
+    start: (u64, u64),
+    text: Arc<str>,
+}
+
+impl From<&str> for SortKey {
+    fn from(text: &str) -> Self {
+        let (mut bytes, length) = ([0; 16], text.len().min(16));
+        bytes[..length].copy_from_slice(&text.as_bytes()[..length]);
+        let start = u128::from_be_bytes(bytes);
+        Self { start: ((start >> 64) as u64, start as u64), text: text.into() }
+    }
+}
+
+impl Deref for SortKey {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.text
+    }
+}
+
+impl Hash for SortKey {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.text.hash(state);
+    }
+}
+
+impl fmt::Debug for SortKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.text, f)
+    }
+}
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
@@ -78,7 +118,7 @@ const MAX_UNIT_NAME_BYTES: usize = 253;
 impl MachineId {
     /// Returns a value that sorts before every valid id, to begin a range of a map.
     pub fn lower_bound() -> Self {
-        Self(Arc::default())
+        Self("".into())
     }
 
     pub fn as_str(&self) -> &str {
@@ -141,7 +181,7 @@ impl UnitName {
     pub fn template(&self) -> Option<UnitName> {
         match self.instance() {
             Some(instance) if !instance.is_empty() => {
-                Some(UnitName(format!("{}@.{}", self.prefix(), self.suffix()).into()))
+                Some(UnitName(format!("{}@.{}", self.prefix(), self.suffix()).as_str().into()))
             }
             _ => None,
         }
@@ -302,6 +342,19 @@ mod tests {
         assert!("0123456789abcdef0123456789abcdef".parse::<MachineId>().is_ok());
         for bad in ["", "a/b", "a b", "ä"] {
             assert!(bad.parse::<MachineId>().is_err(), "{bad:?} was accepted");
+        }
+    }
+
+    #[test]
+    fn names_sort_as_their_texts_do() {
+        let long = "a".repeat(20);
+        let stems = (1..=long.len())
+            .flat_map(|length| ["", "-", "@", "@1", "b", "\\"].map(|end| long[..length].to_string() + end));
+        let names = Vec::from_iter(
+            stems.flat_map(|stem| [".path", ".service"].map(|suffix| unit(&(stem.clone() + suffix)))),
+        );
+        for (a, b) in names.iter().flat_map(|a| names.iter().map(move |b| (a, b))) {
+            assert_eq!(a.cmp(b), a.as_str().cmp(b.as_str()), "{a} and {b}");
         }
     }
 }
