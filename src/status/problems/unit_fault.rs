@@ -225,8 +225,7 @@ fn health_fault(view: &ClusterView, unit: &UnitName, id: &MachineId, now: Timest
     if let Some(crashes) = &state.crash_loop {
         return fault(ProblemKind::UnitRestarting, crashes.to_string(), Some(crashes.since));
     }
-    let status = view.snapshot.copy_status(unit, id, view.units.get(unit));
-    match (status.health, state.unhealthy_check()) {
+    match (view.copies.get(unit)?.get(id)?.health, state.unhealthy_check()) {
         (Health::Down(DownCause::Restarting), _) => {
             return fault(ProblemKind::UnitRestarting, last_exit(state), parse_time(&state.since));
         }

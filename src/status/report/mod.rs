@@ -7,7 +7,7 @@ pub mod live;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use serde_json::json;
 
 use muster_base::ids::MachineId;
@@ -82,18 +82,21 @@ pub struct MemberReport {
 
 #[derive(Debug, Serialize)]
 pub struct MachinesAndUnits {
-    #[serde(skip)]
+    /// Its JSON is that of `muster machine ls`.
+    #[serde(rename = "machines", serialize_with = "serialize_machines")]
     pub view: Arc<ClusterView>,
-    /// The machines, in the JSON format of `muster machine ls`.
-    pub machines: Vec<serde_json::Value>,
     /// The units, as `muster unit ls` lists them.
     pub units: Vec<UnitRow>,
+}
+
+fn serialize_machines<S: Serializer>(view: &ClusterView, serializer: S) -> Result<S::Ok, S::Error> {
+    machines_to_json(view).serialize(serializer)
 }
 
 impl MachinesAndUnits {
     pub fn new(view: impl Into<Arc<ClusterView>>) -> Self {
         let view: Arc<ClusterView> = view.into();
-        Self { machines: machines_to_json(&view), units: unit_rows(&view, false), view }
+        Self { units: unit_rows(&view, false), view }
     }
 }
 

@@ -70,8 +70,11 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                     ..Failure::with_code(health.exit_status(), error)
                 });
             }
-            options.colours.print(context.output, &format_report(&report, context.output, options)?)?;
-            return match assess_health(&report, wall_time()).0.exit_status() {
+            let (health, text) = format_report(&report, context.output, options);
+            // Freeing the records of a large cluster takes longer than ending the process.
+            std::mem::forget(report);
+            options.colours.print(context.output, &text)?;
+            return match health.exit_status() {
                 0 => Ok(()),
                 code => Err(Failure::with_code(code, "")),
             };
@@ -82,7 +85,7 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             let report = live.report().await;
             screen.show(match report.store_unreachable_error() {
                 Some(error) => format!("{error}\n"),
-                None => format_report(&report, context.output, options)?,
+                None => format_report(&report, context.output, options).1,
             })?;
             tokio::time::sleep(interval).await;
         }
@@ -92,20 +95,20 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
 /// Returns whether the cluster is healthy, and the rendered status screen.
 pub(crate) async fn fetch_health_and_status_text(client: &Client) -> (bool, String) {
     let report = fetch::fetch_report(client, &RebootGroup::default()).await;
-    let now = wall_time();
     let options = RenderOptions { colours: ColourMode::detect_for_stdout(), show_all: false };
-    (assess_health(&report, now).0 == OverallHealth::Well, render::render_screen(&report, now, options))
+    let (health, text) = render::render_screen(&report, wall_time(), options);
+    (health == OverallHealth::Well, text)
 }
 
-fn format_report(report: &StatusReport, format: Format, options: RenderOptions) -> Result<String, Failure> {
+fn format_report(report: &StatusReport, format: Format, options: RenderOptions) -> (OverallHealth, String) {
     let now = wall_time();
     if format != Format::Json {
-        return Ok(render::render_screen(report, now, options));
+        return render::render_screen(report, now, options);
     }
     let (health, problems) = assess_health(report, now);
     let mut document = json!(report);
     document["health"] = json!(health);
     document["problems"] = json!(summarize(&problems));
     document["problem_details"] = json!(problems);
-    Ok(format!("{document}\n"))
+    (health, format!("{document}\n"))
 }

@@ -48,7 +48,12 @@ struct StatusTable<'a> {
 }
 
 /// Renders the health headline and all sections.
-pub(super) fn render_screen(report: &StatusReport, now: Timestamp, options: RenderOptions) -> String {
+pub(super) fn render_screen(
+    report: &StatusReport,
+    now: Timestamp,
+    options: RenderOptions,
+) -> (OverallHealth, String) {
+    let (health, problems) = assess_health(report, now);
     let paragraphs = [
         render_section("Members", &report.members, options, |lines| render_members(lines, now, options)),
         render_section("Machines", &report.cluster, options, |cluster| {
@@ -97,12 +102,12 @@ pub(super) fn render_screen(report: &StatusReport, now: Timestamp, options: Rend
             .render(options)
         }),
     ];
-    let mut text = format!("{}\n{}", render_headline(report, now, options), paragraphs.join("\n"));
+    let mut text = format!("{}\n{}", render_headline(health, &problems, options), paragraphs.join("\n"));
     if !report.ca_warnings.is_empty() {
         let title = options.colours.paint("CA\n", Colour::Bold);
         text.push_str(&format!("\n{title}{}", indent_lines(&report.ca_warnings.join("\n"))));
     }
-    text
+    (health, text)
 }
 
 fn row_severity(has_problem: bool, has_note: bool) -> RowSeverity {
@@ -114,8 +119,7 @@ fn row_severity(has_problem: bool, has_note: bool) -> RowSeverity {
 }
 
 /// Renders the overall health and one line per problem.
-fn render_headline(report: &StatusReport, now: Timestamp, options: RenderOptions) -> String {
-    let (health, problems) = assess_health(report, now);
+fn render_headline(health: OverallHealth, problems: &[Problem], options: RenderOptions) -> String {
     let (word, colour) = match health {
         OverallHealth::Well => ("Healthy", Colour::Green),
         OverallHealth::Degraded => ("Degraded", Colour::Yellow),
@@ -125,7 +129,7 @@ fn render_headline(report: &StatusReport, now: Timestamp, options: RenderOptions
     let lines = if options.show_all {
         problems.iter().map(Problem::to_string).collect()
     } else {
-        summarize(&problems)
+        summarize(problems)
     };
     match lines.as_slice() {
         [] => options.colours.paint("Healthy\n", colour),
@@ -329,7 +333,6 @@ mod tests {
             other_reboot_managers: BTreeMap::new(),
             max_percentage: None,
             machine_pause_reasons: BTreeMap::new(),
-            machines: vec![],
             ..RebootGroupStatus::default()
         }
     }
@@ -349,7 +352,7 @@ mod tests {
             heartbeats: ReportPart::Read(vec![]),
         };
         assert_eq!(
-            render_screen(&report, Timestamp::UNIX_EPOCH, PLAIN()),
+            render_screen(&report, Timestamp::UNIX_EPOCH, PLAIN()).1,
             "Degraded: no endpoint answers\n\
              \n\
              Members\n\
@@ -400,11 +403,7 @@ mod tests {
                 &of(units, state),
             )
         };
-        MachinesAndUnits {
-            machines: vec![],
-            units: muster_status::unit_rows(&view, false),
-            view: view.into(),
-        }
+        MachinesAndUnits { units: muster_status::unit_rows(&view, false), view: view.into() }
     }
 
     fn report(cluster: MachinesAndUnits) -> StatusReport {
@@ -425,7 +424,7 @@ mod tests {
     #[test]
     fn three_hundred_machines_fit_on_one_screen() {
         let report = report(cluster(299, 1000));
-        let text = render_screen(&report, Timestamp::UNIX_EPOCH, PLAIN());
+        let text = render_screen(&report, Timestamp::UNIX_EPOCH, PLAIN()).1;
         for part in [
             "Degraded\n  gone is unreachable; run `muster machine status gone`\n  u1000.service has failed on m1: result exit-code; run",
             "Machines: 300\n  299 present, 1 unreachable\n",
@@ -435,14 +434,15 @@ mod tests {
             assert!(text.contains(part), "{part}: {text}");
         }
         assert!(text.lines().count() <= 24, "{text}");
-        let all = render_screen(&report, Timestamp::UNIX_EPOCH, RenderOptions { show_all: true, ..PLAIN() });
+        let all =
+            render_screen(&report, Timestamp::UNIX_EPOCH, RenderOptions { show_all: true, ..PLAIN() }).1;
         assert!(all.lines().count() > 1300);
     }
 
     #[test]
     fn failures_are_red() {
         let options = RenderOptions { colours: ColourMode::from_enabled(true), show_all: false };
-        let text = render_screen(&report(cluster(2, 2)), Timestamp::UNIX_EPOCH, options);
+        let text = render_screen(&report(cluster(2, 2)), Timestamp::UNIX_EPOCH, options).1;
         let red: Vec<&str> = text.lines().filter(|line| line.starts_with("\x1b[31m")).collect();
         assert!(red.len() == 2 && red[0].contains("gone") && red[1].contains("u2.service"), "{text}");
         assert!(text.starts_with("\x1b[33mDegraded"), "{text}");
