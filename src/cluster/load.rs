@@ -70,6 +70,14 @@ impl ClusterView {
         Self::load_from(client, ALL_RECORDS, Scope::Everything).await
     }
 
+    /// Like [`Self::load_all`], for the units of the placements, states and assignments that `scope` selects.
+    pub async fn load_copies(client: &Client, scope: Scope) -> Result<Self, ClientError> {
+        let directories =
+            Directories { required: &[PLACEMENTS_DIR, MACHINES_DIR, ASSIGNMENTS_DIR], optional: &[] };
+        let found = Snapshot::load_scope(client, directories, scope.clone()).await?;
+        Self::load_from(client, ALL_RECORDS, scope.with_units_of_copies(&found)).await
+    }
+
     /// Loads what planners need. That takes fewer rights than [`Self::load`].
     pub async fn load_for_planning(client: &Client) -> Result<Self, ClientError> {
         Self::load_from(client, PLANNING_RECORDS, Scope::Everything).await

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use muster_base::ids::UnitName;
+use muster_base::ids::{MachineId, UnitName};
 use muster_model::options::conditions::{ConditionSubject, CopySpecifiers};
 use muster_model::providers::tags_and_services;
 use muster_model::records::budget::Budget;
@@ -53,6 +53,26 @@ impl Scope {
         Self::Heartbeats(if searchable(short) == short { short.into() } else { String::new() })
     }
 
+    /// The records of a machine, and those that name it.
+    pub fn machines<'a>(ids: impl IntoIterator<Item = &'a MachineId>) -> Self {
+        Self::MACHINES.with(ids.into_iter().map(|id| searchable(id.as_str())))
+    }
+
+    /// A machine has the claims of the global units that fit it, even before the scheduler has assigned them.
+    pub fn with_global_units(self) -> Self {
+        self.with(["\"global\":true".into()])
+    }
+
+    /// The units whose names match one of these wildcard patterns.
+    pub fn patterns<'a>(patterns: impl IntoIterator<Item = &'a String>) -> Self {
+        Self::MACHINES.with(patterns.into_iter().map(|it| text_of_pattern(it)))
+    }
+
+    /// The states of the copies that were modified on their machines.
+    pub fn drifted_copies() -> Self {
+        Self::MACHINES.with(["\"drift\"".into()])
+    }
+
     pub fn users_of_secrets() -> Self {
         Self::MACHINES.with(["\"secrets\"".into()])
     }
@@ -76,6 +96,12 @@ impl Scope {
             }
         }
         Self::Mentioning(texts)
+    }
+
+    /// Adds the units whose placements, states or assignments are in `found`.
+    pub(crate) fn with_units_of_copies(self, found: &Snapshot) -> Self {
+        let copies = found.states.names().chain(found.assignments.names()).map(|(unit, _)| unit);
+        self.with(found.placements.names().chain(copies).flat_map(texts_of_unit))
     }
 
     /// Adds the units in `found`, which are those that this scope selects, and what their records refer to.

@@ -52,7 +52,6 @@ pub struct PresentRecords {
 }
 
 impl PresentRecords {
-    /// The problems of a machine need [`Scope::Everything`].
     pub async fn read(client: &Client, scope: Scope) -> Result<Self, ClientError> {
         let optional = &[ALL_RECORDS.required, ALL_RECORDS.optional].concat();
         let stored = StoredRecords::read(client, Directories { required: &[], optional }, scope).await?;

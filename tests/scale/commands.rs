@@ -19,7 +19,7 @@ use crate::store::{Store, client_command, dashboard_command, run_client, select_
 use crate::workload::{put_value, write_in_batches};
 
 /// `MACHINE` stands for the id of one.
-const COMMANDS: [&str; 44] = [
+const COMMANDS: [&str; 45] = [
     "status",
     "doctor",
     "timeline",
@@ -34,6 +34,7 @@ const COMMANDS: [&str; 44] = [
     "token ls",
     "notify ls",
     "unit ls",
+    "unit ls db",
     "unit status db",
     "unit status app@",
     "unit history db",

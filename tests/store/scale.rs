@@ -38,6 +38,20 @@ fn require_reads_of_one_unit(node: &Node) {
     let (all, one) = (status("*"), status("web@7"));
     assert!(all.len() == 200 && one.len() == 1 && all.contains(&one[0]), "{one:?}");
     assert!(node.muster(&["why", "web@7"]).contains("web@7.service runs on"));
+
+    let list = |words: &[&str]| -> Vec<serde_json::Value> {
+        serde_json::from_str(&node.muster(&[&["-o", "json"], words].concat())).expect("JSON")
+    };
+    let (all, one) = (list(&["unit", "ls"]), list(&["unit", "ls", "web@7"]));
+    assert!(one.len() == 1 && all.contains(&one[0]), "{one:?}");
+    let id = one[0]["machine"].as_str().expect("a machine");
+    let status = node.muster(&["machine", "status", id]);
+    assert_eq!(
+        status.matches(" active ").count(),
+        all.iter().filter(|row| row["machine"] == id).count(),
+        "{status}"
+    );
+    assert!(!status.contains("being removed"), "{status}");
 }
 
 #[test]

@@ -239,7 +239,7 @@ impl WhyArgs {
             true => Failure::from(error),
             false => Failure::new(format!("no unit is named {}, and {error}", self.name)),
         })?;
-        let records = PresentRecords::read(reader.client(), Scope::Everything).await?;
+        let records = PresentRecords::read(reader.client(), Scope::machines([&id])).await?;
         let explanation = explain(&records, ExplanationSubject::Machine(id.to_string())).await?;
         if explanation.history.state.is_some() {
             Ok(explanation)

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use muster_base::ids::MachineId;
 use muster_client::Client;
-use muster_cluster::ClusterView;
+use muster_cluster::{ClusterView, Scope};
 use muster_config::ClientSettings;
 use muster_model::options::resources::ResourceAmounts;
 use muster_model::records::machine;
@@ -28,7 +28,8 @@ pub(super) async fn print_machine_status(
     format: Format,
 ) -> Result<(), Failure> {
     let machines = resolve_machines(client, names).await?;
-    let view = ClusterView::load_all(client).await?;
+    let scope = Scope::machines(machines.iter().map(|(id, _)| id)).with_global_units();
+    let view = ClusterView::load_copies(client, scope).await?;
     let claimed = claimed_amounts(&view);
     let usage = fetch_usage(settings, &view, machines.iter().map(|(id, _)| id)).await;
     if format == Format::Json {

@@ -1,7 +1,7 @@
 //! `muster unit drift`.
 
 use muster_client::Client;
-use muster_cluster::ClusterView;
+use muster_cluster::{ClusterView, Scope};
 use muster_status::UnitRow;
 
 use super::list::{self, UnitFilter};
@@ -13,7 +13,10 @@ const DRIFT_FOUND_EXIT_STATUS: u8 = 2;
 
 /// Lists local modifications of cluster units on their machines.
 pub(super) async fn list_drift(client: &Client, filter: &UnitFilter, format: Format) -> Result<(), Failure> {
-    let view = ClusterView::load(client).await?;
+    let view = match filter.scope.clone() {
+        None => ClusterView::load_copies(client, Scope::drifted_copies()).await?,
+        Some(scope) => ClusterView::load_scope(client, scope).await?,
+    };
     let mut rows = list::matching_rows(&view, filter)?;
     rows.retain(|row| row.state.as_ref().is_some_and(|state| !state.drift.is_empty()));
     if format == Format::Json {

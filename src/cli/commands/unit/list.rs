@@ -2,7 +2,7 @@
 
 use muster_base::ids::MachineId;
 use muster_client::Client;
-use muster_cluster::{ClusterView, LiveClusterView};
+use muster_cluster::{ALL_RECORDS, ClusterView, LiveClusterView, Scope};
 use muster_model::options::UnitPatterns;
 use muster_model::records::unit::UnitState;
 use muster_status::{UnitRow, unit_rows};
@@ -18,6 +18,8 @@ pub(super) struct UnitFilter {
     patterns: Vec<(String, UnitPatterns)>,
     /// Also list templates and units whose desired state is inactive.
     include_inactive: bool,
+    /// Has the units that may match; `None` without patterns.
+    pub scope: Option<Scope>,
 }
 
 impl UnitFilter {
@@ -26,7 +28,10 @@ impl UnitFilter {
     pub(crate) fn new(names: &[String], all: bool) -> Result<Self, Failure> {
         let pattern = |name: &String| Ok((name.clone(), names::parse_pattern(name)?));
         let patterns: Vec<_> = names.iter().map(pattern).collect::<Result<_, Failure>>()?;
-        Ok(Self { include_inactive: all || !patterns.is_empty(), patterns })
+        let texts =
+            names.iter().map(|name| names::pattern_texts(name)).collect::<Result<Vec<_>, _>>()?.concat();
+        let scope = (!texts.is_empty()).then(|| Scope::patterns(&texts));
+        Ok(Self { include_inactive: all || !patterns.is_empty(), patterns, scope })
     }
 
     fn rows(&self, view: &ClusterView) -> Vec<UnitRow> {
@@ -56,7 +61,8 @@ pub(super) async fn list_units(
     if watch {
         return watch_unit_list(client, filter, format).await;
     }
-    let view = ClusterView::load_all(client).await?;
+    let view = ClusterView::load_from(client, ALL_RECORDS, filter.scope.clone().unwrap_or(Scope::Everything))
+        .await?;
     let rows = filter.rows(&view);
     let match_result = filter.require_matches(&rows);
     if match_result.is_ok() || !rows.is_empty() {

@@ -64,17 +64,18 @@ fn is_pattern(text: &str) -> bool {
 
 /// Compiles a pattern or unit name into a matcher.
 pub(super) fn parse_pattern(text: &str) -> Result<UnitPatterns, Failure> {
-    // The `.service` suffix is optional, as in unit names.
-    let texts = match is_pattern(text) {
-        true => {
-            let service = model::unitfile::quadlet::service_name(text);
-            vec![text.to_string(), service.unwrap_or_else(|| format!("{text}.service"))]
-        }
-        false => vec![unit_name(text)?.to_string()],
-    };
-    let pattern = UnitPatterns::new(&texts);
+    let pattern = UnitPatterns::new(&pattern_texts(text)?);
     if pattern.is_empty() {
         return Err(Failure::usage(format!("invalid unit pattern \"{text}\"")));
     }
     Ok(pattern)
+}
+
+/// Returns the wildcard patterns that a name or pattern stands for. The `.service` suffix is optional, as in unit names.
+pub(super) fn pattern_texts(text: &str) -> Result<Vec<String>, Failure> {
+    if !is_pattern(text) {
+        return Ok(vec![unit_name(text)?.to_string()]);
+    }
+    let service = model::unitfile::quadlet::service_name(text);
+    Ok(vec![text.to_string(), service.unwrap_or_else(|| format!("{text}.service"))])
 }
