@@ -99,11 +99,11 @@ pub(super) async fn drain_machine(
         )));
     }
     transfers.confirm(&cluster, &args.caution, DataArgs { require_data: args.require_data }, args.consent)?;
-    let plan = |cluster: &ClusterView| {
-        let actions = actions_caused_by_change(cluster, |cluster| change.simulate(cluster, &id));
-        transfers.add_to_plan(PlanPreview::new(cluster, &actions))
+    let plan = async || {
+        let actions = actions_caused_by_change(&cluster, |cluster| change.simulate(cluster, &id));
+        Ok(transfers.add_to_plan(PlanPreview::new(&cluster, &actions)))
     };
-    if !args.caution.print_or_verify_plan(client, plan).await? {
+    if !args.caution.print_or_verify_plan(plan).await? {
         return Ok(());
     }
     let request_drain = async || {

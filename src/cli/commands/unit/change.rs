@@ -284,11 +284,14 @@ impl Changes {
         }
         print_warnings(client, &plan).await.map_err(abort)?;
         safeguards.check_data(&plan)?;
-        if dry_run.needs_plan() {
-            let notes = plan.condition_notes(client).await?;
-            if !dry_run.print_or_verify_plan(client, |cluster| plan.preview(cluster, &notes)).await? {
-                return Ok(());
-            }
+        let preview = async || {
+            Ok(plan.preview(
+                &ClusterView::load_for_planning(client).await?,
+                &plan.condition_notes(client).await?,
+            ))
+        };
+        if !dry_run.print_or_verify_plan(preview).await? {
+            return Ok(());
         }
         safeguards.consent.confirm(questions.iter().chain(&plan.questions))?;
         plan.confirm();

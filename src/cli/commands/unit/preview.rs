@@ -1,9 +1,6 @@
 //! `--dry-run` and `--if-plan`.
 
-use muster_client::Client;
-use muster_cluster::ClusterView;
 use muster_ops::preview::PlanPreview;
-use muster_schedule::PlacementAction;
 
 use crate::context::OutputFlag;
 use crate::{Failure, Format};
@@ -35,20 +32,6 @@ impl DryRunArgs {
         self.dry_run || self.if_plan.is_some()
     }
 
-    /// Applies `--dry-run` and `--if-plan` to a set of placement changes, which the callback `plan` computes. Returns
-    /// `true` if the caller should go on and make the changes.
-    ///
-    /// # Errors
-    /// Fails if the store does not respond or the plan has changed. A dry run that finds changes also returns an error,
-    /// which carries the exit status.
-    pub(crate) async fn should_apply_plan(
-        &self,
-        client: &Client,
-        plan: impl FnOnce(&ClusterView) -> Vec<PlacementAction>,
-    ) -> Result<bool, Failure> {
-        self.print_or_verify_plan(client, |cluster| PlanPreview::new(cluster, &plan(cluster))).await
-    }
-
     /// Fails if `--if-plan` names another plan than `id`.
     pub(crate) fn require_plan(&self, id: &str) -> Result<(), Failure> {
         let Some(expected) = self.if_plan.as_ref().filter(|expected| *expected != id) else { return Ok(()) };
@@ -57,15 +40,19 @@ impl DryRunArgs {
         )))
     }
 
+    /// Applies `--dry-run` and `--if-plan` to the plan that `preview` computes. Returns whether the caller should go on and
+    /// make the changes.
+    ///
+    /// # Errors
+    /// Fails if the plan has changed. A dry run that finds changes also returns an error, which carries the exit status.
     pub(crate) async fn print_or_verify_plan(
         &self,
-        client: &Client,
-        preview: impl FnOnce(&ClusterView) -> PlanPreview,
+        preview: impl AsyncFnOnce() -> Result<PlanPreview, Failure>,
     ) -> Result<bool, Failure> {
         if !self.needs_plan() {
             return Ok(true);
         }
-        let preview = preview(&ClusterView::load_all(client).await?);
+        let preview = preview().await?;
         let plan_id = preview.id();
         if !self.dry_run {
             return self.require_plan(&plan_id).map(|()| true);

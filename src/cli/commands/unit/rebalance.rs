@@ -10,6 +10,7 @@ use muster_client::{Client, Mirror};
 use muster_cluster::{ClusterView, LiveClusterView};
 use muster_model::{REBALANCE_DIR, REBALANCE_REQUEST_KEY};
 use muster_ops::machine::request_rebalance;
+use muster_ops::preview::PlanPreview;
 use muster_schedule::balance::{plan_all_moves, units_in_transition};
 
 use super::wait::DEFAULT_TIMEOUT;
@@ -22,7 +23,11 @@ pub(super) async fn rebalance(
     dry_run: &DryRunArgs,
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    if !dry_run.should_apply_plan(client, plan_all_moves).await? {
+    let preview = async || {
+        let cluster = ClusterView::load_for_planning(client).await?;
+        Ok(PlanPreview::new(&cluster, &plan_all_moves(&cluster)))
+    };
+    if !dry_run.print_or_verify_plan(preview).await? {
         return Ok(());
     }
     let before = machine_by_unit(&ClusterView::load(client).await?);

@@ -96,13 +96,14 @@ pub(super) async fn move_unit(
     for warning in change.warnings.iter().chain(change.questions.iter().filter(|_| args.caution.dry_run)) {
         errln!("muster: warning: {warning}");
     }
-    let plan = |cluster: &ClusterView| {
+    let plan = async || {
+        let cluster = &ClusterView::load_for_planning(client).await?;
         let mut plan =
             PlanPreview::new(cluster, &actions_caused_by_change(cluster, |it| change.simulate(it)));
         plan.lines.extend(change.calls_off.then(|| format!("{unit}: its move with data ends")));
-        plan
+        Ok(plan)
     };
-    if !args.caution.print_or_verify_plan(client, plan).await? {
+    if !args.caution.print_or_verify_plan(plan).await? {
         return Ok(());
     }
     args.consent.confirm(&change.questions)?;
@@ -201,7 +202,7 @@ async fn move_with_data(
         }
     };
     transfers.confirm(&cluster, &args.caution, args.data, args.consent)?;
-    if !args.caution.print_or_verify_plan(client, |_| transfers.add_to_plan(PlanPreview::default())).await? {
+    if !args.caution.print_or_verify_plan(async || Ok(transfers.add_to_plan(PlanPreview::default()))).await? {
         return Ok(());
     }
     transfers.apply(client).await?;
