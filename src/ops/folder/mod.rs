@@ -67,7 +67,7 @@ pub async fn check_folder_plan(
     client: &Client,
     plan: &mut ApplyPlan,
     folder: &UnitFolder,
-    view: &ClusterView,
+    view: &mut ClusterView,
     companions: Vec<ChangeRequest>,
     caller: ChangeOrigin,
 ) -> Result<(), OpsError> {
@@ -75,10 +75,9 @@ pub async fn check_folder_plan(
     let caller = ChangeOrigin { retired: plan.orphans.clone(), ..caller };
     let changes = plan.changes().map(|step| step.change(folder)).chain(companions).collect();
     let mut checked = Plan::all_or_nothing(client, changes, caller).await?;
-    let mut cluster = view.clone();
     let refuse_excess = |action: &str, units: &[UnitName]| {
         let refusal = |excess| format!("cannot {action}: {excess}; use --force to override");
-        budget_excess(&cluster, &budgets, units).map(refusal).map(OpsError::Refused).map_or(Ok(()), Err)
+        budget_excess(view, &budgets, units).map(refusal).map(OpsError::Refused).map_or(Ok(()), Err)
     };
     let steps = plan.steps.iter_mut().filter(|step| step.action != ApplyAction::Unchanged);
     for (step, effect) in steps.zip(&checked.effects).filter(|_| !budgets.is_empty()) {
@@ -91,8 +90,11 @@ pub async fn check_folder_plan(
     refuse_excess("prune", &pruned)?;
     checked.check_global_stops(client).await?;
     add_consequences(plan, &mut checked);
-    checked.simulate(&mut cluster);
-    add_placement_notes(plan, &cluster);
+    // The simulation changes only the units, and a copy of the whole view costs as much as the forecast.
+    let units = view.units.clone();
+    checked.simulate(view);
+    add_placement_notes(plan, view);
+    view.units = units;
     let notes = checked.condition_notes(client).await?;
     let depths =
         dependency_depths(&checked.effects.iter().filter_map(|it| it.new_record()).collect::<Vec<_>>());

@@ -4,6 +4,7 @@
 
 mod execute;
 
+use std::mem::ManuallyDrop;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
@@ -65,6 +66,8 @@ pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&settings)?;
     block_on(async {
         let (plan, view) = build_plan(&client, args, &folder).await.map_err(append_nothing_changed_note)?;
+        // Freeing the records of a large cluster takes longer than ending the process.
+        let view = ManuallyDrop::new(view);
         let (id, is_json) = (plan.id(), context.output == Format::Json);
         let has_changes = plan.changes().next().is_some();
         args.caution.require_plan(&id)?;
@@ -135,7 +138,7 @@ async fn build_plan(
     let name = args.name.clone().map_or_else(|| default_folder_name(&args.directory), Ok)?;
     // With a name of its own, a recursive apply is safe from a `--prune` that lacks `--recursive`.
     let name = if args.recursive { format!("{name}/**") } else { name };
-    let view = ClusterView::load_all(client).await?;
+    let mut view = ClusterView::load_all(client).await?;
     let mut plan = plan_folder(client, folder, &name, &view, args.prune).await?;
     if plan.is_folder_unfamiliar && args.name.is_none() {
         let (name, others) = (name.trim_end_matches("/**"), [plan.pruned_units(), plan.orphans].concat());
@@ -161,7 +164,8 @@ async fn build_plan(
             companions.extend(find_companion(client, &file.path, &step.change(folder)).await?);
         }
     }
-    check_folder_plan(client, &mut plan, folder, &view, companions, change::caller(args.how.force)).await?;
+    check_folder_plan(client, &mut plan, folder, &mut view, companions, change::caller(args.how.force))
+        .await?;
     Ok((plan, view))
 }
 
