@@ -104,7 +104,7 @@ pub async fn fetch(client: &Client, query: &TimelineQuery) -> Result<Timeline, J
         add_routine_entries(client, &mut entries, position, query).await?;
     }
     let mut interpreter = JournalInterpreter::default();
-    look_up_context(client, &mut interpreter, &mut entries).await?;
+    look_up_context(client, &mut interpreter, &mut entries, query.severity).await?;
     let mut events = query.apply_fold(query.events_of(&mut interpreter, &entries));
     let excess = events.len().saturating_sub(limit);
     events.drain(..excess);
@@ -179,7 +179,8 @@ impl TimelineFeed {
             let (after, wait_seconds) = (Some(self.position), LONG_POLL_SECONDS);
             let request = JournalQuery { after, wait_seconds, ..self.query.to_journal_query() };
             let mut page = self.client.read_journal(&request).await?;
-            look_up_context(&self.client, &mut self.interpreter, &mut page.entries).await?;
+            look_up_context(&self.client, &mut self.interpreter, &mut page.entries, self.query.severity)
+                .await?;
             if page.entries.is_empty() && page.next.is_none() {
                 tokio::time::sleep(EMPTY_POLL_DELAY).await;
             }

@@ -200,7 +200,7 @@ async fn explain_one(
         }
     }
     reconstruct_gap_changes(&mut entries, records, listed);
-    look_up_context(client, &mut interpreter, &mut entries).await?;
+    look_up_context(client, &mut interpreter, &mut entries, None).await?;
     let events: Vec<_> = entries.iter().flat_map(|entry| interpreter.events_of(entry)).collect();
     let name = match subject {
         ExplanationSubject::Unit(name) | ExplanationSubject::Heartbeat(name) => name.clone(),

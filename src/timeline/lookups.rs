@@ -15,7 +15,7 @@ use muster_model::journal::{
 use muster_model::options::conditions::Condition;
 use muster_model::tree::DirectoryTree;
 
-use super::event::{EventKind, TimelineEvent};
+use super::event::{EventKind, Severity, TimelineEvent};
 use super::interpret::JournalInterpreter;
 use super::interpret::parse_record;
 
@@ -25,14 +25,16 @@ const MAX_LOOKUPS: usize = 32;
 /// Number of a key's last changes that are searched for a value. The others may be removals.
 const MAX_EARLIER_CHANGES: usize = 3;
 
-/// Prepares `interpreter` and `entries`, which are oldest first, for each other.
+/// Prepares `interpreter` and `entries`, which are oldest first, for the events of at least `severity`.
 pub(super) async fn look_up_context(
     client: &Client,
     interpreter: &mut JournalInterpreter,
     entries: &mut [JournalEntry],
+    severity: Option<Severity>,
 ) -> Result<(), JournalError> {
     let mut trial = JournalInterpreter::default();
-    let events: Vec<_> = entries.iter().flat_map(|entry| trial.events_of(entry)).collect();
+    let mut events: Vec<_> = entries.iter().flat_map(|entry| trial.events_of(entry)).collect();
+    events.retain(|event| Some(event.severity) >= severity);
     interpreter.hostnames.append(&mut trial.hostnames);
     Box::pin(look_up_hostnames(client, &mut interpreter.hostnames, &events)).await?;
     look_up_earlier_agents(client, interpreter, &events).await?;
