@@ -10,7 +10,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_base::util::collect::CollectMap;
 use muster_model::Stored;
 use muster_model::bounded;
 use muster_model::tree::VersionedValue;
@@ -155,9 +154,9 @@ impl<K: Ord + Clone, V: Clone + DeserializeOwned + Send + Sync + 'static> Table<
         changed.map(|(name, record)| (key(name), serde_json::to_string(record).ok())).chain(ended).collect()
     }
 
-    /// Returns copies of the valid records.
+    /// Returns copies of the valid records. Unlike insertions in order, `collect` leaves no node of the map half empty.
     pub fn to_map(&self) -> BTreeMap<K, V> {
-        self.all_valid().map(|(name, record)| (name.clone(), record.clone())).collect_map()
+        self.all_valid().map(|(name, record)| (name.clone(), record.clone())).collect()
     }
 }
 

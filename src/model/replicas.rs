@@ -59,8 +59,9 @@ pub fn instance_names(template: &UnitName, count: u32) -> impl Iterator<Item = U
 /// Adds the instances of each template with `Replicas=` to `units`. Each instance gets a copy of the template's record.
 /// Instances that are already in `units` are left unchanged.
 pub fn expand_templates(units: &mut BTreeMap<UnitName, UnitRecord>) {
-    let counted =
-        |(unit, record): (&UnitName, &UnitRecord)| Some((unit.clone(), record.clone(), count(unit, record)?));
+    let counted = |(unit, record): (&UnitName, &UnitRecord)| {
+        count(unit, record).map(|count| (unit.clone(), record.clone(), count))
+    };
     let templates: Vec<(UnitName, UnitRecord, u32)> = units.iter().filter_map(counted).collect();
     for (template, record, count) in templates {
         for name in instance_names(&template, count) {
