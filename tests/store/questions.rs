@@ -166,6 +166,24 @@ async fn each_front_end_needs_an_answer_before_a_unit_starts_without_its_data() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_plan_of_apply_covers_all_that_it_writes() {
+    let fixture = Fixture::new().await;
+    let pool = "[Service]\nExecStart=/bin/true\n[X-Muster]\nReplicas=2\n";
+    put_unit(&fixture.client, "pool@.service", pool, Launched, 1).await;
+    assert!(fixture.run("muster unit scale --no-block pool@ 4", None).0);
+    let user = "[Unit]\nRequires=pool@4.service\n[Service]\nExecStart=/bin/true\n";
+    put_unit(&fixture.client, "user.service", user, Launched, 1).await;
+    let (before, changed) = (fixture.keys().await, pool.replace("true", "true 2"));
+    let (succeeded, output) = fixture.run("muster apply --no-block .", Some(("pool@.service", &changed)));
+    assert!(!succeeded && output.contains(OUTAGE), "{output}");
+    assert_eq!(fixture.keys().await, before);
+
+    let socket = ("echo.socket", "[Socket]\nListenStream=7777\nAccept=yes\n");
+    let (_, output) = fixture.run("muster apply --dry-run .", Some(socket));
+    assert!(output.contains("needs echo@.service"), "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn another_folder_of_the_same_name_is_refused() {
     let (fixture, checkouts) = (Fixture::new().await, tempfile::tempdir().expect("a directory"));
     let apply = |team: &str, flags: &str| {

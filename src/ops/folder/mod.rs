@@ -74,7 +74,10 @@ pub async fn check_folder_plan(
     let budgets = if caller.ignores_budgets { Vec::new() } else { read_budgets(client).await? };
     let caller = ChangeOrigin { retired: plan.orphans.clone(), ..caller };
     let changes = plan.changes().map(|step| step.change(folder)).chain(companions).collect();
-    let mut checked = Plan::all_or_nothing(client, changes, caller).await?;
+    let mut checked = Plan::all_or_nothing(client, changes, caller.clone()).await?;
+    // A plan has one change for each unit.
+    let scales = plan.changes().filter(|step| step.action != ApplyAction::Scale).filter_map(ApplyStep::scale);
+    let mut scaled = Plan::all_or_nothing(client, scales.collect(), caller).await?;
     let refuse_excess = |action: &str, units: &[UnitName]| {
         let refusal = |excess| format!("cannot {action}: {excess}; use --force to override");
         budget_excess(view, &budgets, units).map(refusal).map(OpsError::Refused).map_or(Ok(()), Err)
@@ -90,6 +93,8 @@ pub async fn check_folder_plan(
     refuse_excess("prune", &pruned)?;
     checked.check_global_stops(client).await?;
     add_consequences(plan, &mut checked);
+    add_consequences(plan, &mut scaled);
+    checked.warnings.append(&mut scaled.warnings);
     // The simulation changes only the units, and a copy of the whole view costs as much as the forecast.
     let units = view.units.clone();
     checked.simulate(view);
