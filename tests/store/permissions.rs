@@ -337,3 +337,10 @@ async fn render_fails_once_it_may_no_longer_read_the_heartbeats() {
     render.wait_for_log("the store denies reading the heartbeats");
     assert_eq!(std::fs::read_to_string(file("servers")).expect("the last output"), "0");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn why_refuses_a_user_who_may_not_read_the_machines() {
+    let (cluster, _) = start_with_auth(&[("nobody", &[])]).await;
+    let output = cluster.nodes[0].muster(&["-u", "nobody:p", "why", "web"]);
+    assert!(output.contains("you may not read /muster/machines"), "{output}");
+}
