@@ -29,7 +29,8 @@ pub(super) async fn execute(
         let no_block = wait_args.no_block && pending.is_empty();
         apply_batches(client, plan, &plan.batches(&pruned), WaitArgs { no_block, ..wait_args }).await?;
         let companions = plan.checked.effects.iter().skip(plan.changes().count()).map(|it| it.change.clone());
-        apply_batches(client, plan, &[companions.collect()], wait_args).await?;
+        let companions = plan.checked.part(client, &Vec::from_iter(companions)).await?;
+        apply_and_wait(client, companions, UnitCommand::Submit, &[], wait_args).await?;
         let patience = wait_args.wait.unwrap_or(DEFAULT_TIMEOUT);
         while !pending.is_empty() {
             let reserve = async || reserve_next_round(client, &pending, view).await;

@@ -152,10 +152,6 @@ async fn build_plan(
     if plan.changes().next().is_none() {
         return Ok((plan, view));
     }
-    let changed = plan.changes().filter(|step| step.hash != step.stored_hash);
-    let texts = changed
-        .filter_map(|step| Some((step.unit.clone(), folder.files.get(&step.unit)?.parsed.text.clone())));
-    verify_unit_texts(&texts.collect::<Vec<_>>(), print_warning).await?;
     let mut companions = Vec::new();
     for (step, file) in plan.changes().filter_map(|step| Some((step, folder.files.get(&step.unit)?))) {
         let record = &file.parsed.record;
@@ -164,6 +160,9 @@ async fn build_plan(
             companions.extend(find_companion(client, &file.path, &step.change(folder)).await?);
         }
     }
+    let changed = plan.changes().filter(|step| step.hash != step.stored_hash).map(|step| step.change(folder));
+    let texts = changed.chain(companions.clone()).filter_map(|it| Some((it.unit, it.file?.text)));
+    verify_unit_texts(&texts.collect::<Vec<_>>(), print_warning).await?;
     check_folder_plan(client, &mut plan, folder, &mut view, companions, change::caller(args.how.force))
         .await?;
     Ok((plan, view))
