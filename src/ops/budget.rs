@@ -83,14 +83,17 @@ pub async fn wait_for_budgets<'a, T>(
 ) -> Result<T, OpsError> {
     let (began, mut is_wait_reported) = (Instant::now(), false);
     loop {
+        let is_late = began.elapsed() >= patience;
         let (unit, reason) = match attempt().await.map_err(|refusal| *refusal) {
+            Err((unit, OpsError::OverBudget(reason))) if is_late => {
+                return Err(OpsError::refused(unit, format!("timed out: {reason}; use --force to override")));
+            }
             Err((unit, OpsError::OverBudget(reason))) => (unit, reason),
-            Err((unit, OpsError::Store(error))) if error.is_unavailable() => (unit, error.to_string()),
+            Err((unit, OpsError::Store(error))) if error.is_unavailable() && !is_late => {
+                (unit, error.to_string())
+            }
             outcome => return outcome.map_err(|(_, error)| error),
         };
-        if began.elapsed() >= patience {
-            return Err(OpsError::refused(unit, format!("timed out: {reason}; use --force to override")));
-        }
         if !std::mem::replace(&mut is_wait_reported, true) {
             notify(&format!("{unit}: waiting for {reason}"));
         }
@@ -163,5 +166,35 @@ pub(super) async fn check_interruption(
         Err(error @ BudgetError::Exhausted { .. }) => Err(error.into()),
         Err(BudgetError::Store(error)) if !error.is_denied() => Err(error.into()),
         Err(error) => Ok(Some(format!("the budgets were not checked: {error}"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    fn outage() -> OpsError {
+        OpsError::Store(ClientError::Unavailable { attempts: Vec::new() })
+    }
+
+    /// Waits for an attempt that fails once with `error`.
+    async fn wait_after(error: fn() -> OpsError, patience: Duration) -> Result<(), String> {
+        let (unit, has_failed) = ("web.service".parse::<UnitName>().expect("a name"), Cell::new(false));
+        let attempt = async || if has_failed.replace(true) { Ok(()) } else { Err((&unit, error()).into()) };
+        wait_for_budgets(patience, |_| {}, attempt).await.map_err(|error| error.to_string())
+    }
+
+    #[tokio::test]
+    async fn wait_outlasts_an_outage_of_the_store() {
+        assert_eq!(wait_after(outage, Duration::MAX).await, Ok(()));
+    }
+
+    #[tokio::test]
+    async fn timeout_advises_force_only_for_a_budget() {
+        let over_budget = wait_after(|| OpsError::OverBudget("budget web".into()), Duration::ZERO).await;
+        assert_eq!(over_budget, Err("web.service: timed out: budget web; use --force to override".into()));
+        assert_eq!(wait_after(outage, Duration::ZERO).await, Err(outage().to_string()));
     }
 }
