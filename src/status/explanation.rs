@@ -13,6 +13,7 @@ use muster_cluster::view::job_status::job_state;
 use muster_cluster::view::update_status::{UpdateState, UpdateStatus};
 use muster_cluster::{ALL_RECORDS, ClusterView, Directories, Scope, StoredRecords};
 use muster_model::records::update::FailedCopy;
+use muster_model::{MACHINE_SETTINGS_DIR, MACHINES_DIR};
 use muster_timeline::{
     self as timeline, EventKind, Explanation, ExplanationReader, ExplanationSubject, State, TimelineError,
     TimelineQuery,
@@ -53,8 +54,12 @@ pub struct PresentRecords {
 
 impl PresentRecords {
     pub async fn read(client: &Client, scope: Scope) -> Result<Self, ClientError> {
-        let optional = &[ALL_RECORDS.required, ALL_RECORDS.optional].concat();
-        let stored = StoredRecords::read(client, Directories { required: &[], optional }, scope).await?;
+        // Without these, a machine's name would read as unknown.
+        let required = &[MACHINES_DIR, MACHINE_SETTINGS_DIR];
+        let mut optional = [ALL_RECORDS.required, ALL_RECORDS.optional].concat();
+        optional.retain(|directory| !required.contains(directory));
+        let stored =
+            StoredRecords::read(client, Directories { required, optional: &optional }, scope).await?;
         Ok(Self { view: ClusterView::new(stored.parse()), stored })
     }
 }

@@ -342,5 +342,5 @@ async fn render_fails_once_it_may_no_longer_read_the_heartbeats() {
 async fn why_refuses_a_user_who_may_not_read_the_machines() {
     let (cluster, _) = start_with_auth(&[("nobody", &[])]).await;
     let output = cluster.nodes[0].muster(&["-u", "nobody:p", "why", "web"]);
-    assert!(output.contains("you may not read /muster/machines"), "{output}");
+    assert!(output.contains("may not read /muster/machine"), "{output}");
 }

@@ -13,7 +13,6 @@ use muster_config::ClientSettings;
 use muster_heartbeat::expected::{ExpectationState, ExpectationStatus, expectation_statuses};
 use muster_loader::unit_name;
 use muster_model::records::heartbeat::HeartbeatName;
-use muster_model::{MACHINE_SETTINGS_DIR, MACHINES_DIR};
 use muster_status::explanation::{FullExplanation, PresentRecords};
 use muster_status::logs::parse_time;
 use muster_timeline::{
@@ -214,11 +213,6 @@ impl WhyArgs {
         let stem = unit_name(&self.name).map_or_else(|_| self.name.clone(), |unit| unit.to_string());
         let records = PresentRecords::read(reader.client(), Scope::name(&stem)).await?;
         let snapshot = &records.view.snapshot;
-        if let Some(directory) =
-            [MACHINES_DIR, MACHINE_SETTINGS_DIR].iter().find(|it| !snapshot.has_loaded(it))
-        {
-            return Err(Failure::new(format!("cannot explain {}: you may not read {directory}", self.name)));
-        }
         let machines = MachineLookup::new(snapshot, &EnrolledMachines::new(snapshot), []);
         let is_machine = machines.names_and_ids().any(|name| name == self.name);
         if !is_machine {
