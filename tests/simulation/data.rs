@@ -47,7 +47,8 @@ pub struct DataHistory {
     pub renamed: BTreeMap<UnitName, UnitName>,
     last_writes: BTreeMap<(UnitName, String), Write>,
     write_count: usize,
-    /// Each entry lets the next start with a location, on a machine or on any, do without its newest data.
+    /// Each entry lets the next start with a location, on a machine or on any, do without its newest data. A unit's name
+    /// stands for all locations of that unit's next start, whichever of its files that uses.
     consents: BTreeSet<(String, Option<usize>)>,
     /// The units that a machine may still restart, because it has not heard yet that the operator has taken them away.
     abandoned: BTreeSet<(UnitName, usize)>,
@@ -65,6 +66,7 @@ impl DataHistory {
             return;
         }
         let former_name = self.renamed.remove(unit).unwrap_or(unit.clone());
+        let may_start_empty = self.take_consent(unit.as_str(), number);
         for location in locations_of(unit, spec) {
             let copies = self.copies.entry(location.clone()).or_default();
             let here = copies.get(&number).cloned().unwrap_or_default();
@@ -82,27 +84,31 @@ impl DataHistory {
                         && !copy.writes.is_subset(&writes)
                 },
             );
-            let consents =
-                [Some(number), None].map(|machine| self.consents.remove(&(location.clone(), machine)));
-            if let Some((other, _)) = newer {
-                require!(
-                    consents.contains(&true),
-                    "S10: {unit} starts on m{number}, but m{other} has a newer {location}"
-                );
+            let newer = newer.map(|(machine, _)| *machine);
+            let has_consent = self.take_consent(&location, number) || may_start_empty;
+            if let Some(other) = newer {
+                require!(has_consent, "S10: {unit} starts on m{number}, but m{other} has a newer {location}");
             }
             // The consent also holds for the other names that the unit has had, even if only they have written.
-            if consents.contains(&true) {
+            if has_consent {
                 self.last_writes.retain(|(_, other), last| *other != location || writes.contains(last));
             }
             self.write_count += 1;
             writes.insert((unit.clone(), self.write_count));
-            self.last_writes.insert((unit.clone(), location), (unit.clone(), self.write_count));
-            copies.insert(number, DataCopy { writes, ..DataCopy::default() });
+            self.last_writes.insert((unit.clone(), location.clone()), (unit.clone(), self.write_count));
+            self.copies
+                .entry(location)
+                .or_default()
+                .insert(number, DataCopy { writes, ..DataCopy::default() });
         }
     }
 
     pub fn consent(&mut self, location: String, machine: Option<usize>) {
         self.consents.insert((location, machine));
+    }
+
+    fn take_consent(&mut self, location: &str, number: usize) -> bool {
+        [Some(number), None].map(|machine| self.consents.remove(&(location.into(), machine))).contains(&true)
     }
 
     pub fn note_removal(&mut self, number: usize, units: &[UnitName]) {
@@ -139,6 +145,7 @@ impl World {
                 self.history.data.abandoned.remove(&(member.clone(), number));
                 locations_of(&member, &spec)
                     .into_iter()
+                    .chain([member.to_string()])
                     .for_each(|location| self.history.data.consent(location, Some(number)));
             }
         }

@@ -104,8 +104,8 @@ fn note_plan(plan: &Plan) {
             text.strip_prefix("starts on ")?.split_once(" with an empty")?.0.parse().ok()
         });
         record(EventKind::Change, format!("the operator lets {unit} start without its data on {machine:?}"));
-        for location in &after.options.data {
-            with(|world| world.history.data.consent(location.clone(), machine.as_ref().map(number_of)));
+        for location in after.options.data.iter().cloned().chain(machine.iter().map(|_| unit.to_string())) {
+            with(|world| world.history.data.consent(location, machine.as_ref().map(number_of)));
         }
     }
 }
