@@ -93,8 +93,10 @@ pub(crate) fn cookie_name<B>(request: &Request<B>) -> String {
 
 pub(crate) fn session_token<B>(request: &Request<B>) -> Option<&str> {
     let name = cookie_name(request);
-    let cookies = request.headers().get_all("cookie").iter().filter_map(|value| value.to_str().ok());
-    let mut pairs = cookies.flat_map(|all| all.split(';')).filter_map(|pair| pair.trim().split_once('='));
+    // Split the bytes, because other applications on the host may set cookies that are not text.
+    let cookies =
+        request.headers().get_all("cookie").iter().flat_map(|all| all.as_bytes().split(|byte| *byte == b';'));
+    let mut pairs = cookies.filter_map(|pair| str::from_utf8(pair).ok()?.trim().split_once('='));
     pairs.find(|(key, _)| *key == name).map(|(_, token)| token)
 }
 
@@ -180,7 +182,7 @@ mod tests {
 
     #[test]
     fn each_port_has_its_own_cookie() {
-        let cookies = ("cookie", "muster_session_1=a; muster_session_2=b");
+        let cookies = ("cookie", "muster_session_1=a; city=Zürich; muster_session_2=b");
         assert_eq!(session_token(&request("GET", "/", &[("host", "[::1]:2"), cookies])), Some("b"));
         assert_eq!(session_token(&request("GET", "/", &[("host", "[::1]:3"), cookies])), None);
     }
