@@ -40,6 +40,9 @@ pub struct TimelineEvent {
     pub reason: Option<String>,
     #[serde(skip)]
     pub placement: Option<PlacementDetails>,
+    /// A template's replica counts before and after it was submitted or scaled.
+    #[serde(skip)]
+    pub replicas: Option<(u64, u64)>,
     /// The condition that the unit waits or has waited for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub condition: Option<String>,

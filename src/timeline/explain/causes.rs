@@ -46,8 +46,8 @@ impl EventHistory<'_> {
             }
             UnitLost => self.last_machine_event(at, machine, &[MachineLost]),
             UnitPlaced | UnitMoved | UnitPending => return self.causes_of_placement(at),
-            UpdateRolledBack => self.last_unit_event(at, &[UpdateFailed, UnitChanged]),
-            UpdateFailed => self.last_unit_event(at, &[UnitChanged]),
+            UpdateRolledBack => self.last_unit_event(at, &[UpdateFailed]).max(self.last_file_change(at)),
+            UpdateFailed => self.last_file_change(at),
             MachineLost | AgentStopped => {
                 let earlier = self.last_machine_event(at, machine, &[MachineUp, RebootDone, RebootCancelled]);
                 let reboot =

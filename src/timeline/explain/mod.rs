@@ -44,7 +44,8 @@ pub(super) fn explain(subject: &ExplanationSubject, name: &str, events: &[Timeli
             let worst =
                 instances.iter().max_by_key(|(_, present)| (attention_rank(present.state), present.at));
             history.unit = worst.map_or(unit, |(instance, _)| instance);
-            history.unit_state().map(|present| with_instance_counts(present, &instances))
+            let present = history.state_without_replicas().or_else(|| history.unit_state());
+            present.map(|present| with_instance_counts(present, &instances))
         }
         ExplanationSubject::Machine(id) => history.machine_state(id, name),
         ExplanationSubject::Heartbeat(_) => None,
@@ -78,7 +79,7 @@ pub(super) fn explain(subject: &ExplanationSubject, name: &str, events: &[Timeli
         }
         // Mention the last change of a failed unit's file. Repeated failures and moves can hide it from the causes.
         if state == State::Failed
-            && let Some(change) = history.last_unit_event(at, &[UnitChanged])
+            && let Some(change) = history.last_file_change(at)
             && !causes.contains(&change)
         {
             explanation.notes.push(format!("earlier, {}", event_to_cause(&events[change]).text));
@@ -142,9 +143,31 @@ impl<'a> EventHistory<'a> {
         self.events[..before].iter().rposition(matches)
     }
 
-    /// Whether `event` is about the unit or its template.
+    /// Whether `event` is about the unit or its template. A scale concerns only the replicas that it adds or removes.
     fn concerns_unit(&self, event: &TimelineEvent) -> bool {
+        let scale = event.replicas.filter(|_| event.kind == UnitChanged).zip(replica_number(self.unit));
         event.unit.as_deref().is_some_and(|unit| unit == self.unit || is_template_of(unit, self.unit))
+            && scale.is_none_or(|((before, after), number)| (number <= before) != (number <= after))
+    }
+
+    fn last_file_change(&self, before: usize) -> Option<usize> {
+        self.last_matching(before, |it| {
+            it.kind == UnitChanged && it.replicas.is_none() && self.concerns_unit(it)
+        })
+    }
+
+    /// Returns the present number of `template`'s replicas, and the index of the event that has set it.
+    fn replica_count(&self, template: &str) -> Option<(u64, usize)> {
+        let at = self.last_matching(self.events.len(), |it| {
+            it.unit.as_deref() == Some(template) && (it.replicas.is_some() || it.kind == UnitRemoved)
+        })?;
+        Some((self.events[at].replicas?.1, at))
+    }
+
+    fn state_without_replicas(&self) -> Option<ExplainedState> {
+        let (_, at) = self.replica_count(self.unit).filter(|(count, _)| *count == 0)?;
+        let summary = format!("{} has no replicas", self.unit);
+        Some(ExplainedState { at, state: State::Stopped, summary, causes: vec![at] })
     }
 
     fn last_unit_event(&self, before: usize, kinds: &[EventKind]) -> Option<usize> {
@@ -172,13 +195,21 @@ impl<'a> EventHistory<'a> {
         kinds.contains(&self.events[at].kind)
     }
 
-    /// Returns the current state of each instance of `template`. Omits stopped and removed instances, such as those
-    /// left by a scale-down, if any other instance should be running.
+    /// Returns the current state of each instance of `template`. Omits the replicas that were scaled away, and
+    /// stopped and removed instances if any other instance should be running.
     fn instance_states(&self, template: &str) -> Vec<(&'a str, ExplainedState)> {
         let units = self.events.iter().filter_map(|event| event.unit.as_deref());
         let mut names: Vec<&str> = units.filter(|unit| is_template_of(template, unit)).collect();
         names.sort_unstable();
         names.dedup();
+        if let Some((count, _)) = self.replica_count(template) {
+            let has_own_record = |unit: &str| {
+                self.events.iter().any(|it| it.kind == UnitSubmitted && it.unit.as_deref() == Some(unit))
+            };
+            names.retain(|unit| {
+                replica_number(unit).is_none_or(|number| number <= count) || has_own_record(unit)
+            });
+        }
         let mut instances: Vec<_> =
             names.into_iter().filter_map(|unit| Some((unit, Self { unit, ..*self }.unit_state()?))).collect();
         if instances.iter().any(|(_, present)| attention_rank(present.state) > 0) {
@@ -344,6 +375,10 @@ impl<'a> EventHistory<'a> {
 
 fn machine_name_of(event: &TimelineEvent) -> &str {
     event.hostname.as_deref().or(event.machine.as_deref()).unwrap_or_default()
+}
+
+fn replica_number(unit: &str) -> Option<u64> {
+    split_instance_name(unit)?.1.parse().ok()
 }
 
 pub(super) fn is_template_of(template: &str, unit: &str) -> bool {

@@ -68,6 +68,7 @@ impl JournalInterpreter {
             state: None,
             reason: None,
             placement: None,
+            replicas: None,
             condition: None,
             text: String::new(),
             occurred: None,

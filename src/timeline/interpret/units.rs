@@ -14,21 +14,18 @@ pub(super) fn unit_record_events(change: &RecordChange, unit: &str) -> Vec<Timel
     if change.raw.is_removal() {
         return vec![event(EventKind::UnitRemoved, "was removed").with_state(State::Removed)];
     }
+    let count = |record: &Value| record["scale"].as_u64().or(record["options"]["replicas"].as_u64());
+    let replicas = count(new).map(|after| (count(old).unwrap_or(0), after));
     let mut events = Vec::new();
-    let replicas = |record: &Value| record["options"]["replicas"].as_u64();
     if change.is_new() {
-        events.push(event(EventKind::UnitSubmitted, "was submitted"));
-    } else if let (Some(before), Some(after)) = (replicas(old), replicas(new))
-        && before != after
-    {
-        events.push(event(EventKind::UnitChanged, &format!("was scaled from {before} to {after} replicas")));
-    } else if change.is_field_changed("hash") {
-        let revision = new["history"].as_array().and_then(|history| history.last()).unwrap_or(&Value::Null);
-        let number = revision["revision"].as_u64().map(|it| format!(" (revision {it})")).unwrap_or_default();
-        let mut changed = event(EventKind::UnitChanged, &format!("got a new unit file{number}"))
-            .with_reason(&new_secret_versions(old, new));
-        changed.user = changed.user.or(revision["by"].as_str().map(String::from));
-        events.push(changed);
+        events.push(TimelineEvent { replicas, ..event(EventKind::UnitSubmitted, "was submitted") });
+    } else {
+        events.extend(replicas.filter(|(before, after)| before != after).map(|(before, after)| {
+            let scaled =
+                event(EventKind::UnitChanged, &format!("was scaled from {before} to {after} replicas"));
+            TimelineEvent { replicas, ..scaled }
+        }));
+        events.extend(new_file_event(change, unit));
     }
     let is_launched = |record: &Value| record["desired"] == "launched";
     match (is_launched(old), is_launched(new)) {
@@ -61,6 +58,15 @@ pub(super) fn unit_record_events(change: &RecordChange, unit: &str) -> Vec<Timel
     };
     events.extend(other_request.map(|(kind, what)| event(kind, what)));
     events
+}
+
+fn new_file_event(change: &RecordChange, unit: &str) -> Option<TimelineEvent> {
+    let RecordChange { old, new, .. } = change;
+    let revision = new["history"].as_array().and_then(|history| history.last()).unwrap_or(&Value::Null);
+    let number = revision["revision"].as_u64().map(|it| format!(" (revision {it})")).unwrap_or_default();
+    let mut event = change.event(EventKind::UnitChanged, format!("{unit} got a new unit file{number}"));
+    event.user = event.user.or(revision["by"].as_str().map(String::from));
+    change.is_field_changed("hash").then(|| event.with_unit(unit).with_reason(&new_secret_versions(old, new)))
 }
 
 /// Names the secrets whose pinned version differs between two unit records.

@@ -13,6 +13,7 @@ use super::interpret::JournalInterpreter;
 use super::{EventKind, ExplanationSubject, Severity, State, TimelineEvent};
 
 mod repeated_reports;
+mod scaling;
 
 const WEB: &str = "web.service";
 
