@@ -179,7 +179,7 @@ pub(crate) async fn show_cluster_name(call: &ApiCall) -> ApiResult {
         response => response?.node,
     };
     let name: String = node.value.unwrap_or_default().trim().chars().take(MAX_CLUSTER_NAME_CHARS).collect();
-    json_response(json!({ "name": name, "key": CLUSTER_NAME_KEY, "modified_index": node.modified_index }))
+    json_response(json!({ "name": name, "key": CLUSTER_NAME_KEY }))
 }
 
 pub(crate) async fn list_secrets(client: &Client) -> ApiResult {

@@ -79,7 +79,7 @@ impl From<OpsError> for ApiError {
         match error {
             OpsError::Store(cause) => cause.into(),
             OpsError::Usage(_) | OpsError::InvalidFile { .. } => Self::bad_request(error),
-            OpsError::Stale(_) => Self::conflict(format!("{error}; copy your edit and reload the page")),
+            OpsError::Stale(_) => Self::conflict(format!("{error}; review it again")),
             OpsError::UnknownRevision(_) => Self::not_found(error),
             OpsError::UnknownUnit(unit) => Self::not_found(format!("unit {unit} not found")),
             error => Self::conflict(error),

@@ -321,8 +321,6 @@ async fn an_edit_does_not_undo_a_change_that_the_user_has_not_seen() {
     let before = fixture.keys().await;
     let set = |index| json!({"action": "set_key", "key": "/muster/a", "value": "3", "seen_index": index});
     for action in [
-        json!({"action": "update", "unit": unit, "text": format!("{PLAIN}Nice=3\n"), "seen_hash": seen_hash}),
-        json!({"action": "rollback", "unit": unit, "seen_hash": seen_hash}),
         json!({"action": "delete_key", "key": "/muster/a", "seen_index": seen_index}),
         set(seen_index),
         set(0),

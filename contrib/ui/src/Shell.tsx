@@ -90,14 +90,14 @@ function Name({ current }: { current: Session }) {
   const firstMember = useCluster().members.rows.find((member) => member.name)?.name ?? current.node;
   const name = stored.data?.name || `cluster of ${firstMember}`;
   if (!stored.data || !current.rights.machines) return <span>{(stored.data || stored.error) && name}</span>;
-  const { key, modified_index: seen_index } = stored.data;
+  const { key } = stored.data;
   return (
     <ActionButton
       verb="Rename"
       linkText={name}
       title="Rename the cluster"
       fields={[{ label: "Name", kind: "line", initial: stored.data.name }]}
-      action={(value) => ({ action: "set_key", key, value, seen_index })}
+      action={(value) => ({ action: "set_key", key, value })}
     />
   );
 }

@@ -61,7 +61,6 @@ export interface ClusterName {
   /** Empty if none is set. */
   name: string;
   key: string;
-  modified_index: number;
 }
 
 // The event stream, one per page for all views
@@ -458,20 +457,20 @@ export interface TimelineEvent {
 
 // POST /ui/api/action  ActionRequest -> ActionResult
 // Send it with `dry_run: true`, show the lines, then send it with `if_plan`. It returns once the change is stored; the
-// stream shows the effect. 409 if the plan has changed meanwhile, or if the unit file or key is no longer the one that
-// the page showed: `seen_hash`, or `seen_index` with 0 for no key.
+// stream shows the effect. 409 if the plan or the replaced text has changed meanwhile, or if the key is not at
+// `seen_index`, where 0 stands for no key.
 
 export type Action =
   | { action: "start" | "stop" | "restart" | "run_now" | "pause_update" | "resume_update"; unit: string }
   | { action: "request_reboot"; machine: MachineId; reason: string; now: boolean }
   | { action: "scale"; unit: string; replicas: number }
-  | { action: "update"; unit: string; text: string; seen_hash: string | undefined }
-  | { action: "rollback"; unit: string; revision?: number; seen_hash: string | undefined }
+  | { action: "update"; unit: string; text: string }
+  | { action: "rollback"; unit: string; revision?: number }
   | { action: "drain" | "undrain" | "cordon" | "uncordon"; machine: MachineId }
   | { action: "pause_reboots"; group: string; reason: string }
   | { action: "resume_reboots"; group: string }
   | { action: "free_lock" | "cancel_reboot"; group: string; machine: MachineId }
-  | { action: "set_key"; key: string; value: string; seen_index: number }
+  | { action: "set_key"; key: string; value: string; seen_index?: number }
   | { action: "delete_key"; key: string; seen_index: number };
 
 export type ActionRequest = Action & ({ dry_run: true } | { if_plan: string; yes: boolean });
@@ -483,6 +482,8 @@ export interface ActionResult {
   warnings: string[];
   /** Losses of data or service. The change is refused unless the user accepts each. */
   questions: string[];
+  /** The unit file or value as it is now, and what replaces it. */
+  replacement: { before: string | null; after: string } | null;
   plan: string;
   applied: boolean;
 }

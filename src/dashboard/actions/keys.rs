@@ -4,7 +4,7 @@ use muster_client::{DeleteOptions, GetOptions, KeyNode, PutOptions};
 use muster_model::CLUSTER_NAME_KEY;
 use muster_ops::OpsError;
 
-use super::{ActionContext, PreparedChange};
+use super::{ActionContext, PreparedChange, Replacement};
 use crate::error::ApiError;
 
 const MUSTER_KEY_WARNING: &str =
@@ -57,6 +57,8 @@ pub(crate) async fn prepare_set(
         ),
     };
     let prev_index = node.as_ref().map(|node| node.modified_index);
+    let before = node.as_ref().and_then(|node| node.value.clone());
+    let replacement = Some(Replacement { before, after: value.clone() });
     let put = PutOptions {
         value: Some(value),
         prev_index,
@@ -68,7 +70,7 @@ pub(crate) async fn prepare_set(
         context.client.put(&key, &put).await?;
         Ok(Vec::new())
     });
-    Ok(change
+    Ok(PreparedChange { replacement, ..change }
         .with_warning(
             node.is_some_and(|node| node.ttl.is_some()),
             "The key loses its TTL and no longer expires.",

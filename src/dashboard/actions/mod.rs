@@ -8,7 +8,7 @@ mod machines;
 mod units;
 
 use futures_util::future::BoxFuture;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use muster_base::ids::{MachineId, UnitName};
@@ -23,7 +23,7 @@ use super::{ApiCall, ApiResult, Dashboard, json_response};
 /// Maximum number of lines shown in the preview of an action.
 const MAX_PLAN_LINES: usize = 1000;
 
-/// `seen_hash` and `seen_index` identify the unit file or value that the page showed; index 0 stands for no key.
+/// `seen_index` identifies the value that the page showed; 0 stands for no key.
 #[derive(Debug, Deserialize)]
 #[serde(tag = "action", rename_all = "snake_case")]
 enum Action {
@@ -31,8 +31,8 @@ enum Action {
     Stop { unit: UnitName },
     Restart { unit: UnitName },
     Scale { unit: UnitName, replicas: u32 },
-    Update { unit: UnitName, text: String, seen_hash: Option<String> },
-    Rollback { unit: UnitName, revision: Option<u64>, seen_hash: Option<String> },
+    Update { unit: UnitName, text: String },
+    Rollback { unit: UnitName, revision: Option<u64> },
     RunNow { unit: UnitName },
     PauseUpdate { unit: UnitName },
     ResumeUpdate { unit: UnitName },
@@ -66,12 +66,20 @@ struct ActionContext<'a> {
     account: &'a Account,
 }
 
+/// The unit file or value that a change replaces, as it is now, and what replaces it.
+#[derive(Debug, Serialize)]
+struct Replacement {
+    before: Option<String>,
+    after: String,
+}
+
 /// A change that has been checked but not made.
 #[derive(Default)]
 struct PreparedChange<'a> {
     lines: Vec<String>,
     warnings: Vec<String>,
     questions: Vec<String>,
+    replacement: Option<Replacement>,
     /// Future that makes the change and returns any additional warnings; `None` if there is nothing to change.
     apply: Option<BoxFuture<'a, Result<Vec<String>, ApiError>>>,
 }
@@ -103,12 +111,8 @@ fn prepare_change(
         Action::Stop { unit } => on_unit(unit, UnitCommand::Stop),
         Action::Restart { unit } => on_unit(unit, UnitCommand::Restart),
         Action::Scale { unit, replicas } => on_unit(unit, UnitCommand::Scale(replicas)),
-        Action::Update { unit, text, seen_hash } => {
-            Box::pin(units::prepare_update(context, unit, text, seen_hash))
-        }
-        Action::Rollback { unit, revision, seen_hash } => {
-            Box::pin(units::prepare_rollback(context, unit, revision, seen_hash))
-        }
+        Action::Update { unit, text } => Box::pin(units::prepare_update(context, unit, text)),
+        Action::Rollback { unit, revision } => Box::pin(units::prepare_rollback(context, unit, revision)),
         Action::RunNow { unit } => Box::pin(units::prepare_run(context, unit)),
         Action::PauseUpdate { unit } => Box::pin(units::prepare_update_change(context, unit, true)),
         Action::ResumeUpdate { unit } => Box::pin(units::prepare_update_change(context, unit, false)),
@@ -141,9 +145,9 @@ pub(crate) async fn handle_action(call: &ApiCall, client: &Client, account: &Acc
     }
     let request = format!("{action:?}");
     let context = ActionContext { dashboard: &call.dashboard, client, account };
-    let PreparedChange { mut lines, mut warnings, questions, apply } =
+    let PreparedChange { mut lines, mut warnings, questions, replacement, apply } =
         prepare_change(context, action).await?;
-    let plan = plan_id(&format!("{request}{lines:?}{questions:?}"));
+    let plan = plan_id(&format!("{request}{lines:?}{questions:?}{replacement:?}"));
     if if_plan.is_some_and(|expected| expected != plan) {
         return Err(ApiError::conflict(
             "nothing was changed: the cluster has changed since the dry run; review it again",
@@ -160,7 +164,12 @@ pub(crate) async fn handle_action(call: &ApiCall, client: &Client, account: &Acc
         let omitted = lines.split_off(MAX_PLAN_LINES).len();
         lines.push(format!("and {omitted} more"));
     }
-    json_response(
-        json!({ "lines": lines, "warnings": warnings, "questions": questions, "plan": plan, "applied": applied }),
-    )
+    json_response(json!({
+        "lines": lines,
+        "warnings": warnings,
+        "questions": questions,
+        "replacement": replacement,
+        "plan": plan,
+        "applied": applied,
+    }))
 }

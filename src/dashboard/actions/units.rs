@@ -2,13 +2,15 @@
 
 use muster_base::ids::UnitName;
 use muster_cluster::ClusterView;
+use muster_model::records::unit::UnitRecord;
 use muster_model::unit_record_key;
+use muster_model::unitfile::secret_versions::unpin;
 use muster_ops::{
     self as ops, ChangeOrigin, ChangeRequest, Plan, Replaces, UnitCommand, UnitEffect, UpdateChange,
     UpdateCommand,
 };
 
-use super::{ActionContext, PreparedChange};
+use super::{ActionContext, PreparedChange, Replacement};
 use crate::error::ApiError;
 
 pub(crate) async fn prepare_request(
@@ -24,31 +26,45 @@ pub(crate) async fn prepare_update(
     context: ActionContext<'_>,
     unit: UnitName,
     text: String,
-    seen_hash: Option<String>,
 ) -> Result<PreparedChange<'_>, ApiError> {
     context.account.require_write_access(&unit_record_key(&unit)).await?;
-    let seen_hash = seen_hash.unwrap_or(ops::require_record(context.client, &unit).await?.hash);
+    let record = ops::require_record(context.client, &unit).await?;
+    let replacement = replacement_of(context, &unit, &record, text.clone()).await?;
     let file = ops::parse_unit(&unit, text).map_err(ApiError::bad_request)?;
     let warnings =
         ops::verify_units(&[(unit.clone(), file.text.clone())]).await.map_err(ApiError::bad_request)?;
     let mut change =
-        prepare(context, ChangeRequest::replacement(unit, file, &seen_hash), "the new text").await?;
+        prepare(context, ChangeRequest::replacement(unit, file, &record.hash), "the new text").await?;
     change.warnings.extend(warnings);
-    Ok(change)
+    Ok(PreparedChange { replacement, ..change })
 }
 
 pub(crate) async fn prepare_rollback(
     context: ActionContext<'_>,
     unit: UnitName,
     to: Option<u64>,
-    seen_hash: Option<String>,
 ) -> Result<PreparedChange<'_>, ApiError> {
     context.account.require_write_access(&unit_record_key(&unit)).await?;
+    let record = ops::require_record(context.client, &unit).await?;
     let (mut change, number) = ops::rollback_change(context.client, &unit, to).await?;
-    if seen_hash.is_some() {
-        change.replaces = Replaces::Seen(seen_hash);
-    }
-    prepare(context, change, &format!("that of revision {number}")).await
+    // The change may replace only the file that the dry run shows.
+    change.replaces = Replaces::Seen(Some(record.hash.clone()));
+    let text = ops::read_revision(context.client, &unit, &record, number).await?;
+    let replacement = replacement_of(context, &unit, &record, text).await?;
+    Ok(PreparedChange {
+        replacement,
+        ..prepare(context, change, &format!("that of revision {number}")).await?
+    })
+}
+
+async fn replacement_of(
+    context: ActionContext<'_>,
+    unit: &UnitName,
+    record: &UnitRecord,
+    after: String,
+) -> Result<Option<Replacement>, ApiError> {
+    let before = unpin(&ops::read_stored_unit_file(context.client, unit, &record.hash).await?);
+    Ok(Some(Replacement { before: Some(before), after }))
 }
 
 pub(crate) async fn prepare_run(

@@ -76,3 +76,21 @@ async fn a_user_lists_and_finds_only_granted_keys() {
         assert!(status == 403 && !refusal.to_string().contains("password"), "{route}: {refusal}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_edit_replaces_only_the_file_that_its_dry_run_has_shown() {
+    let cluster = start_cluster(1);
+    let url = cluster.nodes[0].url();
+    put_unit(&enable_auth(&url).await, "web@.service", WEB, DesiredUnitState::Inactive, 1).await;
+    let ann = signed_in(&url, "ann").await;
+    let text = |remark: &str| format!("# {remark}\n{WEB}");
+    let update = |remark| json!({ "action": "update", "unit": "web@.service", "text": text(remark) });
+    let (_, plan) = ann.dry_run(&update("mine")).await;
+    assert_eq!(plan["replacement"], json!({ "before": WEB, "after": text("mine") }));
+    ann.act(update("theirs")).await;
+    assert_eq!(ann.confirm(&update("mine"), &plan).await.0, 409);
+    assert_eq!(ann.dry_run(&update("mine")).await.1["replacement"]["before"], text("theirs"));
+    let (_, plan) =
+        ann.dry_run(&json!({ "action": "rollback", "unit": "web@.service", "revision": 1 })).await;
+    assert_eq!(plan["replacement"], json!({ "before": text("theirs"), "after": WEB }));
+}

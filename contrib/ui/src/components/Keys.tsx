@@ -11,6 +11,8 @@ import { type Column, Table } from "./Table";
 import { ActionButton } from "./actions";
 import { Clock, Facts, Loaded, Note, Panel, TextBlock } from "./basics";
 
+const POLL_INTERVAL_MS = 3_000;
+
 const parentOf = (key: string) => key.slice(0, key.lastIndexOf("/")) || "/";
 const preview = (value?: string | null) => value && <code class="clipped">{value.slice(0, 200)}</code>;
 
@@ -51,7 +53,7 @@ function KeyActions({ listing: { key, dir, value, modified_index: seen_index } }
         title={`Edit ${key}`}
         fields={[{ label: "Value", kind: "value", initial: value ?? "" }]}
         replaces={value ?? ""}
-        action={(value) => ({ action: "set_key", key, value, seen_index })}
+        action={(value) => ({ action: "set_key", key, value })}
       />
       <ActionButton
         verb="Delete"
@@ -134,7 +136,7 @@ function History({ path, listing }: { path: string; listing?: KeyListing }) {
       title={`Restore the value of ${path}`}
       fields={[{ label: "Value", kind: "value", initial: shown.value }]}
       replaces={listing.value ?? ""}
-      action={(value) => ({ action: "set_key", key: path, value, seen_index: listing.modified_index })}
+      action={(value) => ({ action: "set_key", key: path, value })}
     />
   );
   return (
@@ -176,7 +178,7 @@ const navigate = (address: (text: string) => string) => (event: SubmitEvent) => 
 
 export function Keys({ chosen, search }: { chosen?: string; search?: string }) {
   const path = chosen || "/";
-  const listing = useFetched<KeyListing>(withQuery("keys", { key: path }));
+  const listing = useFetched<KeyListing>(withQuery("keys", { key: path }), null, POLL_INTERVAL_MS);
   const { data, error } = listing;
   const onlyGrant = !chosen && !search && data?.partial && data.children.length === 1 && data.children[0]!.key;
   useEffect(() => void (onlyGrant && location.replace(keyHref(onlyGrant))), [onlyGrant]);

@@ -8,7 +8,7 @@ import { restoreLineEndings, withLineFeeds } from "../lineEndings";
 import { route } from "../router";
 import { Signal, useSignal } from "../signal";
 import { Diff } from "./Diff";
-import { ErrorNote, Note, WithCommands } from "./basics";
+import { ErrorNote, Note, TextBlock, WithCommands } from "./basics";
 
 const NOTICE_TIMEOUT_MS = 8_000;
 
@@ -26,8 +26,8 @@ export interface ActionOffer {
   /** Values that the user enters before the dry run. */
   fields?: Field[];
   action(...values: string[]): Action;
-  /** The text that the first field replaces. The dry run shows the difference. */
-  replaces?: string;
+  /** The text that the user means to replace; null for a missing key. If the dry run finds another one, it asks. */
+  replaces?: string | null;
   /** Shows the opening button as a link with this text. */
   linkText?: string;
   isDisruptive?: boolean;
@@ -103,6 +103,26 @@ function Plan({ plan }: { plan: ActionResult }) {
   );
 }
 
+/** `seen` is the text that the page showed when the dialog opened. */
+function Replacement({ plan: { plan, replacement }, seen }: { plan: ActionResult; seen?: string | null }) {
+  if (!replacement) return null;
+  const { before, after } = replacement;
+  return (
+    <>
+      {seen !== undefined && seen !== before && (
+        <>
+          <label key={plan} class="note warning question">
+            <input type="checkbox" required />{" "}
+            {before === null ? "Another client has deleted it. Create it again." : "Another client has written this text. Replace it."}
+          </label>
+          {before !== null && <TextBlock label="Text of the other client">{before}</TextBlock>}
+        </>
+      )}
+      <Diff before={before ?? ""} after={after} />
+    </>
+  );
+}
+
 function ActionDialog({ offer }: { offer: ActionOffer }) {
   const fields = offer.fields ?? [];
   const dialog = useRef<HTMLDialogElement>(null);
@@ -158,7 +178,7 @@ function ActionDialog({ offer }: { offer: ActionOffer }) {
         {error && <ErrorNote>{error}</ErrorNote>}
         <div aria-live="polite">
           {plan ? <Plan plan={plan} /> : isBusy && <p class="note loading">Planning…</p>}
-          {plan && offer.replaces !== undefined && <Diff before={offer.replaces} after={preview!.sent[0]!} />}
+          {plan && <Replacement plan={plan} seen={offer.replaces} />}
         </div>
         <div class="controls">
           <button type="button" onClick={() => dialog.current!.close()}>

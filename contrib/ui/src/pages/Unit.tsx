@@ -41,7 +41,6 @@ type Revision = UnitDetail["revisions"][number];
 
 function Actions({ unit }: { unit: UnitDetail }) {
   const { name, source, replicas, text } = unit;
-  const seen_hash = unit.revisions.at(-1)?.hash;
   const canRun = unit.desired !== null && (!isTemplate(name) || replicas !== null);
   const isStarted = unit.desired === "launched";
   const simple = (verb: string, action: "start" | "stop" | "restart") => (
@@ -65,11 +64,11 @@ function Actions({ unit }: { unit: UnitDetail }) {
           title={`Update ${source}`}
           fields={[{ label: "Unit file", kind: "file", initial: text }]}
           replaces={text}
-          action={(value) => ({ action: "update", unit: source, text: value, seen_hash })}
+          action={(value) => ({ action: "update", unit: source, text: value })}
         />
       )}
       {unit.revisions.length > 1 && (
-        <ActionButton verb="Roll back" title={`Roll back ${source}`} action={() => ({ action: "rollback", unit: source, seen_hash })} />
+        <ActionButton verb="Roll back" title={`Roll back ${source}`} action={() => ({ action: "rollback", unit: source })} />
       )}
     </>
   );
@@ -180,7 +179,7 @@ function History({ unit }: { unit: UnitDetail }) {
     <ActionButton
       verb="Restore"
       title={`Restore revision ${shown} of ${source}`}
-      action={() => ({ action: "rollback", unit: source, revision: shown, seen_hash: revisions.at(-1)?.hash })}
+      action={() => ({ action: "rollback", unit: source, revision: shown })}
     />
   );
   return (
