@@ -130,6 +130,7 @@ function ActionDialog({ offer }: { offer: ActionOffer }) {
   const [preview, setPreview] = useState<{ values: string[]; sent: string[]; plan: ActionResult } | null>(null);
   const [error, setError] = useState("");
   const [isBusy, setBusy] = useState(false);
+  const [asksToDiscard, setAsksToDiscard] = useState(false);
   // A plan is valid only for the values that it was made for.
   const plan = preview?.values === values ? preview.plan : null;
   const isBlocked = isBusy || plan?.lines.length === 0;
@@ -163,13 +164,25 @@ function ActionDialog({ offer }: { offer: ActionOffer }) {
     (plan ? apply(plan) : dryRun()).catch((failure: unknown) => setError(toRequestError(failure).message)).finally(() => setBusy(false));
   }
 
+  // A browser lets a page refuse only the first `cancel` event, but every key.
+  function keepEdit(event: KeyboardEvent) {
+    if (event.key !== "Escape" || fields.every((field, index) => values[index] === withLineFeeds(field.initial))) return;
+    event.preventDefault();
+    setAsksToDiscard(true);
+  }
+
   useLayoutEffect(() => {
     dialog.current!.showModal();
     if (fields.length === 0) advance();
   }, []);
 
   return (
-    <dialog ref={dialog} aria-labelledby="action-title" onClose={() => openOffer.value === offer && openOffer.set(null)}>
+    <dialog
+      ref={dialog}
+      aria-labelledby="action-title"
+      onKeyDown={keepEdit}
+      onClose={() => openOffer.value === offer && openOffer.set(null)}
+    >
       <form onSubmit={(event) => (event.preventDefault(), advance())}>
         <h2 id="action-title">{offer.title}</h2>
         {fields.map((field, index) => (
@@ -181,8 +194,9 @@ function ActionDialog({ offer }: { offer: ActionOffer }) {
           {plan && <Replacement plan={plan} seen={offer.replaces} />}
         </div>
         <div class="controls">
+          {asksToDiscard && <span role="alert">Discard your edit?</span>}
           <button type="button" onClick={() => dialog.current!.close()}>
-            Cancel
+            {asksToDiscard ? "Discard" : "Cancel"}
           </button>
           {/* The second click of a double click must not confirm a plan that has just appeared. */}
           <button
