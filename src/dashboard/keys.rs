@@ -148,13 +148,15 @@ fn find_matches(mut stack: Vec<KeyNode>, query: &str) -> Value {
     json!({ "matches": matches, "omitted": omitted })
 }
 
-pub(crate) async fn show_key_history(call: &ApiCall, client: &Client) -> ApiResult {
-    let query = JournalQuery::for_key(&call.required_param::<String>("key")?, false);
+pub(crate) async fn show_key_history(call: &ApiCall, client: &Client, account: &Account) -> ApiResult {
+    let key = call.required_param::<String>("key")?;
+    let query = JournalQuery::for_key(&key, false);
     let query = JournalQuery { newest_first: true, limit: MAX_LISTED_CHANGES + 1, ..query };
     let mut changes = client.read_journal_pages(&query).await?.entries;
     let is_truncated = changes.len() > MAX_LISTED_CHANGES;
     changes.truncate(MAX_LISTED_CHANGES);
-    json_response(json!({ "changes": changes, "truncated": is_truncated }))
+    let writable = account.permissions(&key).await.write;
+    json_response(json!({ "changes": changes, "truncated": is_truncated, "writable": writable }))
 }
 
 #[cfg(test)]

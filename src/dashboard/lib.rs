@@ -230,7 +230,7 @@ async fn route(call: &ApiCall) -> ApiResult {
         ("GET", "store") => keys::show_store_status(client).await,
         ("GET", "keys") => keys::list_keys(call, client, account).await,
         ("GET", "key-search") => Box::pin(keys::search_keys(call, client, account)).await,
-        ("GET", "key-history") => Box::pin(keys::show_key_history(call, client)).await,
+        ("GET", "key-history") => Box::pin(keys::show_key_history(call, client, account)).await,
         ("GET", "timeline") => Box::pin(history::show_timeline(call, client)).await,
         ("GET", "why") => Box::pin(history::explain_unit_or_machine(call, client)).await,
         ("GET", "logs") => {

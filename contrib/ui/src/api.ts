@@ -382,7 +382,8 @@ export interface LogLine {
 // GET /ui/api/store -> StoreStatus of the serving member. Ask every few seconds while it is shown.
 // GET /ui/api/keys?key=/a/b -> KeyListing, with the user's own rights; 403 or 404
 // GET /ui/api/key-search?key=/a&q=WORDS -> { matches: KeyEntry[]; omitted: number }
-// GET /ui/api/key-history?key=/a/b -> { changes: KeyChange[]; truncated: boolean }, newest first; 503 without a journal
+// GET /ui/api/key-history?key=/a/b -> { changes: KeyChange[]; truncated: boolean; writable: boolean }, newest first;
+//                                     503 without a journal
 
 export interface StoreStatus {
   index: number | null;

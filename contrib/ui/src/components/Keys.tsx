@@ -32,36 +32,38 @@ function KeyTable({ entries, hasFullPaths, empty }: { entries: KeyEntry[]; hasFu
   return <Table label="keys" columns={columns} rows={entries} rowKey={({ key }) => key} empty={empty} />;
 }
 
-function KeyActions({ listing: { key, dir, value, modified_index: seen_index } }: { listing: KeyListing }) {
-  if (dir) {
-    return (
-      <ActionButton
-        verb="Add key"
-        title={`Add a key to ${key}`}
-        fields={[
-          { label: "Name", kind: "line", initial: "" },
-          { label: "Value", kind: "value", initial: "" },
-        ]}
-        action={(name, value) => ({ action: "set_key", key: `${key.replace(/\/$/, "")}/${name}`, value, seen_index: 0 })}
-      />
-    );
-  }
+function KeyActions({ listing: { key, dir, value, children, modified_index: seen_index } }: { listing: KeyListing }) {
   return (
     <>
-      <ActionButton
-        verb="Edit"
-        title={`Edit ${key}`}
-        fields={[{ label: "Value", kind: "value", initial: value ?? "" }]}
-        replaces={value ?? ""}
-        action={(value) => ({ action: "set_key", key, value })}
-      />
-      <ActionButton
-        verb="Delete"
-        title={`Delete ${key}`}
-        action={() => ({ action: "delete_key", key, seen_index })}
-        onApplied={() => location.assign(keyHref(parentOf(key)))}
-        isDisruptive
-      />
+      {dir ? (
+        <ActionButton
+          verb="Add key"
+          title={`Add a key to ${key}`}
+          fields={[
+            { label: "Name", kind: "line", initial: "" },
+            { label: "Value", kind: "value", initial: "" },
+          ]}
+          action={(name, value) => ({ action: "set_key", key: `${key.replace(/\/$/, "")}/${name}`, value, seen_index: 0 })}
+        />
+      ) : (
+        <ActionButton
+          verb="Edit"
+          title={`Edit ${key}`}
+          fields={[{ label: "Value", kind: "value", initial: value ?? "" }]}
+          replaces={value}
+          action={(value) => ({ action: "set_key", key, value })}
+        />
+      )}
+      {/* The root has no index, and neither has a granted directory that does not exist yet. */}
+      {children.length === 0 && seen_index > 0 && (
+        <ActionButton
+          verb="Delete"
+          title={`Delete ${key}`}
+          action={() => ({ action: "delete_key", key, seen_index })}
+          onApplied={() => location.assign(keyHref(parentOf(key)))}
+          isDisruptive
+        />
+      )}
     </>
   );
 }
@@ -105,7 +107,7 @@ function SearchResults({ path, search }: { path: string; search: string }) {
 
 /** `listing` is missing if the key does not exist now. */
 function History({ path, listing }: { path: string; listing?: KeyListing }) {
-  const history = useFetched<{ changes: KeyChange[]; truncated: boolean }>(
+  const history = useFetched<{ changes: KeyChange[]; truncated: boolean; writable: boolean }>(
     withQuery("key-history", { key: path }),
     listing?.modified_index,
   );
@@ -130,12 +132,14 @@ function History({ path, listing }: { path: string; listing?: KeyListing }) {
       cell: ({ value, withheld, reason }) => (withheld ? "not recorded" : reason ? `changes are missing: ${reason}` : preview(value)),
     },
   ];
-  const restore = listing?.writable && shown?.value !== undefined && shown.value !== listing.value && (
+  // A deletion has only the value that it has removed.
+  const restored = shown?.value ?? shown?.prev_value;
+  const restore = history.data?.writable && restored !== undefined && restored !== listing?.value && (
     <ActionButton
       verb="Restore"
       title={`Restore the value of ${path}`}
-      fields={[{ label: "Value", kind: "value", initial: shown.value }]}
-      replaces={listing.value ?? ""}
+      fields={[{ label: "Value", kind: "value", initial: restored }]}
+      replaces={listing?.value ?? null}
       action={(value) => ({ action: "set_key", key: path, value })}
     />
   );
