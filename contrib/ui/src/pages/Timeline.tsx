@@ -14,6 +14,7 @@ import { isTemplate, templateOf, toneOf } from "../states";
 import { type Row, StateChart } from "../timeline/StateChart";
 import { type Bar, barsWithin, machineBars, unitBars } from "../timeline/bars";
 
+const MINUTE_MS = 60_000;
 const MAX_EVENTS = 10_000;
 const MIN_LIST_INTERVAL_MS = 400;
 const ROWS_PER_PAGE = 20;
@@ -93,7 +94,8 @@ function RangeControls({ rangeMs, end, at }: { rangeMs: number; end: number | nu
   const endAt = (time: number) => (time < Date.now() ? iso(time) : null);
   const shift = (direction: number) =>
     setQuery({ until: endAt((end ?? Date.now()) + (direction * rangeMs) / 2), at: null, range: rangeMs / 1000 });
-  const centre = (time: number, range: number) => setQuery({ at: iso(time), until: endAt(time + range / 2), range: range / 1000 });
+  // The end may lie in the future, so that the link keeps its range.
+  const centre = (time: number, range: number) => setQuery({ at: iso(time), until: iso(time + range / 2), range: range / 1000 });
   return (
     <>
       <Select
@@ -118,7 +120,7 @@ function RangeControls({ rangeMs, end, at }: { rangeMs: number; end: number | nu
         onSubmit={(event) => {
           event.preventDefault();
           const time = parseTime(String(new FormData(event.currentTarget).get("time")));
-          if (time !== null) centre(time, Math.min(rangeMs, 3_600_000));
+          if (time !== null) centre(Math.min(time + MINUTE_MS, Date.now()) - 1, Math.min(Math.max(rangeMs, 2 * MINUTE_MS), 60 * MINUTE_MS));
         }}
       >
         <input name="time" type="datetime-local" aria-label="Time to go to" max={localDateTime(Date.now()).slice(0, -3)} required />
@@ -152,7 +154,7 @@ function Events({ query, since, until }: { query: Route["query"]; since: number;
         {({ events, truncated }) => (
           <>
             <EventList
-              events={events.filter((event) => Date.parse(event.time) >= since && matches(() => event.text))}
+              events={events.filter((event) => Date.parse(event.time) >= since && matches(() => `${event.text} ${event.user ?? ""}`))}
               pageSize={25}
               resetKey={query.q}
             />
@@ -169,7 +171,9 @@ export function Timeline({ query }: Route) {
   const showsUnits = query.rows === "units";
   const seconds = Math.round(Number(query.range)) || DEFAULT_RANGE_SECONDS;
   const fetchedMs = 1000 * Math.min(Math.max(seconds, MIN_RANGE_SECONDS), RANGES_SECONDS.at(-1)!);
-  const end = parseTime(query.until);
+  const picked = parseTime(query.at);
+  // A range that ends now moves on, but must keep the moment that the link names.
+  const end = parseTime(query.until) ?? (picked !== null && picked < Date.now() - fetchedMs - MINUTE_MS ? picked + fetchedMs / 2 : null);
   const fetched = useEvents(fetchedMs, end, query, cluster.events.at(-1)?.index);
   const events = fetched.data?.events;
   // The browser's clock may be behind the cluster's.
@@ -180,7 +184,6 @@ export function Timeline({ query }: Route) {
   const fittingMs = 1000 * (RANGES_SECONDS.find((range) => range * 1000 >= historyMs) ?? Infinity);
   const rangeMs = query.range ? fetchedMs : Math.min(fetchedMs, fittingMs);
   const since = until - rangeMs;
-  const picked = parseTime(query.at);
   const at = Math.min(Math.max(picked ?? until, since), until);
 
   const bars = useMemo(() => {
