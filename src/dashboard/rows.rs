@@ -85,6 +85,9 @@ pub(crate) struct RebootGroupRow {
     available: i64,
     paused: Option<String>,
     paused_until: Option<RecordTime>,
+    pauses: BTreeMap<MachineId, String>,
+    pauses_until: BTreeMap<MachineId, RecordTime>,
+    cancellable: Vec<MachineId>,
     pub machines: Vec<MachineRebootStatus>,
     pub patch: Option<PatchSummary>,
     required: BTreeMap<MachineId, String>,
@@ -220,6 +223,14 @@ pub(crate) fn reboot_rows(groups: Vec<RebootGroupStatus>) -> Table<RebootGroupRo
             available: group.free_slots,
             paused: group.pause_reason,
             paused_until: group.paused_until,
+            pauses: group.machine_pause_reasons,
+            pauses_until: group.machine_pause_ends,
+            cancellable: group
+                .machines
+                .iter()
+                .filter(|it| it.is_cancellable)
+                .map(|it| it.machine.clone())
+                .collect(),
             machines: group.machines,
             patch: group.patch,
             required: group

@@ -113,6 +113,9 @@ pub struct MachineRebootStatus {
     /// A budget, the store's quorum or another copy of a service keeps the machine waiting.
     #[serde(skip)]
     pub is_obstructed: bool,
+    /// The reboot has a request that a user may withdraw, unlike one for a trigger or a patch rollout.
+    #[serde(skip)]
+    pub is_cancellable: bool,
     /// Time of the request or trigger, if known.
     pub since: Option<RecordTime>,
     pub reason: Option<String>,
@@ -253,6 +256,7 @@ impl RebootGroupStatus {
                 phase,
                 stored_phase: record.map(|record| record.phase).unwrap_or_default(),
                 is_obstructed: record.is_some_and(is_obstructed),
+                is_cancellable: request.is_some_and(|request| !request.patch),
                 since: record.map(|h| h.since).or(request.and_then(|r| r.since)),
                 reason: displayed_reason(record, request).map(Into::into),
                 wait_reason: match (record, request) {

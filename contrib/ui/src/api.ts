@@ -203,6 +203,11 @@ export interface RebootGroup {
   /** Reason for the pause. */
   paused: string | null;
   paused_until: Time | null;
+  /** Machines with a pause of their own, with its reason and, if it has one, its end. */
+  pauses: Record<MachineId, string>;
+  pauses_until: Record<MachineId, Time | undefined>;
+  /** Machines whose request a user may withdraw. */
+  cancellable: MachineId[];
   /** Lock holders first, then the queue. */
   machines: RebootStatus[];
   /** Machines that need a reboot that nobody has requested, with the reason. */
@@ -469,7 +474,7 @@ export type Action =
   | { action: "rollback"; unit: string; revision?: number }
   | { action: "drain" | "undrain" | "cordon" | "uncordon"; machine: MachineId }
   | { action: "pause_reboots"; group: string; reason: string }
-  | { action: "resume_reboots"; group: string }
+  | { action: "resume_reboots"; group: string; machine?: MachineId }
   | { action: "free_lock" | "cancel_reboot"; group: string; machine: MachineId }
   | { action: "set_key"; key: string; value: string; seen_index?: number }
   | { action: "delete_key"; key: string; seen_index: number };

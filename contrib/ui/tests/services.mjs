@@ -179,9 +179,7 @@ async function patchRolloutShowsItsWaves() {
     .first()
     .waitFor();
   await inspect(page, "patch");
-  await button(page, "Cancel reboot").click();
-  await sees(page.getByRole("dialog"), "a patch rollout has made the request");
-  await page.keyboard.press("Escape");
+  assert.equal(await button(page, "Cancel reboot").count(), 0);
   await shell("m1", "muster patch cancel");
 }
 

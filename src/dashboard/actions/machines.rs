@@ -158,21 +158,30 @@ pub(crate) async fn pause_reboots(
 pub(crate) async fn resume_reboots(
     context: ActionContext<'_>,
     group: String,
+    machine: Option<MachineId>,
 ) -> Result<PreparedChange<'_>, ApiError> {
-    let group = writable_group(context, &group, RebootGroup::pause_key).await?;
+    let key =
+        |group: &RebootGroup| machine.as_ref().map_or(group.pause_key(), |id| group.machine_pause_key(id));
+    let group = writable_group(context, &group, key).await?;
     let status = RebootGroupStatus::read(context.client, &group).await?;
-    let Some(reason) = &status.pause_reason else { return Ok(PreparedChange::default()) };
-    let change = PreparedChange::new(
-        format!("resume the reboots of group {group}, paused for: {reason}"),
-        async move {
-            reboot::resume(context.client, &group, None).await?;
+    let (subject, reason) = match &machine {
+        None => (format!("group {group}"), status.pause_reason.as_ref()),
+        Some(id) => {
+            let name = MachineLookup::load(context.client, Vec::new()).await?.display_name(id);
+            (name, status.machine_pause_reasons.get(id))
+        }
+    };
+    let Some(reason) = reason else { return Ok(PreparedChange::default()) };
+    let is_waiting = status
+        .machines
+        .iter()
+        .any(|it| it.is_pending() && machine.as_ref().is_none_or(|id| *id == it.machine));
+    let change =
+        PreparedChange::new(format!("resume the reboots of {subject}, paused for: {reason}"), async move {
+            reboot::resume(context.client, &group, machine.as_ref()).await?;
             Ok(Vec::new())
-        },
-    );
-    Ok(change.with_warning(
-        status.machines.iter().any(|it| it.is_pending()),
-        "Waiting machines may reboot at once.",
-    ))
+        });
+    Ok(change.with_warning(is_waiting, "Waiting machines may reboot at once."))
 }
 
 pub(crate) async fn prepare_lock_release(

@@ -43,7 +43,7 @@ enum Action {
     Cordon { machine: MachineId },
     Uncordon { machine: MachineId },
     PauseReboots { group: String, reason: String },
-    ResumeReboots { group: String },
+    ResumeReboots { group: String, machine: Option<MachineId> },
     FreeLock { group: String, machine: MachineId },
     SetKey { key: String, value: String, seen_index: Option<u64> },
     DeleteKey { key: String, seen_index: Option<u64> },
@@ -127,7 +127,9 @@ fn prepare_change(
         Action::Cordon { machine } => on_machine(machine, MachineChange::Cordon(true)),
         Action::Uncordon { machine } => on_machine(machine, MachineChange::Cordon(false)),
         Action::PauseReboots { group, reason } => Box::pin(machines::pause_reboots(context, group, reason)),
-        Action::ResumeReboots { group } => Box::pin(machines::resume_reboots(context, group)),
+        Action::ResumeReboots { group, machine } => {
+            Box::pin(machines::resume_reboots(context, group, machine))
+        }
         Action::FreeLock { group, machine } => {
             Box::pin(machines::prepare_lock_release(context, group, machine))
         }

@@ -100,6 +100,7 @@ mod tests {
         MachineRebootStatus {
             stored_phase: Default::default(),
             is_obstructed: false,
+            is_cancellable: false,
             machine: "m1".parse().unwrap(),
             hostname: None,
             holds_lock: false,

@@ -35,6 +35,23 @@ export function GroupStatus({ group, isNamed }: { group: RebootGroup; isNamed?: 
   );
 }
 
+/** The pause of a single machine, and the button that ends it. */
+export function MachinePause({ group, machine }: { group: RebootGroup; machine: MachineId }) {
+  const [name, until] = [machineName(machine), group.pauses_until[machine]];
+  return (
+    <p class="note spread">
+      <State label={`${name} is paused${until ? ` until ${clock(until)}` : ""}: ${group.pauses[machine]}`} tone="held" />
+      {session.value?.rights.reboots && (
+        <ActionButton
+          verb="End pause"
+          title={`Resume the reboots of ${name}`}
+          action={() => ({ action: "resume_reboots", group: group.id, machine })}
+        />
+      )}
+    </p>
+  );
+}
+
 export function RebootButton({ machine, reason = "requested" }: { machine: MachineId; reason?: string }) {
   if (!session.value?.rights.reboots) return null;
   return (
@@ -58,7 +75,7 @@ export function RebootControls({ group, status }: { group: RebootGroup; status: 
   const [name, target] = [machineName(status.machine), { group: group.id, machine: status.machine }];
   return (
     <>
-      {isRebootPending(status) && !status.stuck && (
+      {group.cancellable.includes(status.machine) && !status.stuck && (
         <ActionButton verb="Cancel reboot" title={`Cancel the reboot of ${name}`} action={() => ({ action: "cancel_reboot", ...target })} />
       )}
       {status.holds && (
@@ -87,8 +104,9 @@ export function RebootQueue({ group, maxRows }: { group: RebootGroup; maxRows?: 
   const turns = new Map(plan.data?.turns.map((turn) => [turn.machine, turn]));
   const planned = ({ machine, holds }: RebootStatus) => {
     const turn = turns.get(machine);
+    const isPausedWithoutEnd = (group.paused !== null && !group.paused_until) || (machine in group.pauses && !group.pauses_until[machine]);
     // The plan's times assume that the reboots are resumed now.
-    if (turn?.from && !holds && group.paused !== null && !group.paused_until) return "paused";
+    if (turn?.from && !holds && isPausedWithoutEnd) return "paused";
     return turn?.from ? clock(turn.from).slice(0, -3) : turn?.blocked_by ? "blocked" : "–";
   };
   const details = (status: RebootStatus) => {

@@ -10,7 +10,7 @@ import { ProblemList } from "../components/Problems";
 import { Table } from "../components/Table";
 import { ActionButton } from "../components/actions";
 import { Clock, Facts, Loaded, Meter, Note, PageHeader, Panel, Select, State, WithCommands } from "../components/basics";
-import { RebootButton, RebootControls, RebootPhase, isRebootPending } from "../components/reboots";
+import { MachinePause, RebootButton, RebootControls, RebootPhase, isRebootPending } from "../components/reboots";
 import { UnitTable } from "../components/tables";
 import { useFetched } from "../fetched";
 import { bytes, clock, cores, duration } from "../format";
@@ -73,6 +73,7 @@ function Reboots({ id, groups, lastReboot }: { id: string; groups: RebootGroup[]
   const required = groups.map((group) => group.required[id]).find((reason) => reason !== undefined);
   return (
     <Panel title="Reboots" aside={group && status && <RebootControls group={group} status={status} />}>
+      {groups.map((group) => id in group.pauses && <MachinePause key={group.id} group={group} machine={id} />)}
       <Facts
         facts={[
           ["Phase", status ? <RebootPhase status={status} /> : required === undefined ? "none requested" : "needed, but not requested"],

@@ -7,7 +7,7 @@ import { ProblemList } from "../components/Problems";
 import { type Column, Table } from "../components/Table";
 import { ActionButton } from "../components/actions";
 import { Loaded, MachineLink, Note, PageHeader, Panel, Select, State, WithCommands } from "../components/basics";
-import { GroupStatus, RebootButton, RebootQueue } from "../components/reboots";
+import { GroupStatus, MachinePause, RebootButton, RebootQueue } from "../components/reboots";
 import { useFetched } from "../fetched";
 import { session, withQuery } from "../http";
 
@@ -100,6 +100,9 @@ export function Reboots() {
           <Panel key={group.id} title={`Group ${group.id}`} aside={session.value?.rights.reboots && <PauseButton group={group} />}>
             <ProblemList problems={problemsOf(group)} />
             <GroupStatus group={group} />
+            {Object.keys(group.pauses).map((machine) => (
+              <MachinePause key={machine} group={group} machine={machine} />
+            ))}
             <RebootQueue group={group} />
             {group.patch && <PatchRollout group={group} />}
             {required.length > 0 && (

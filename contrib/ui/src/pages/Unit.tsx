@@ -41,7 +41,8 @@ type Revision = UnitDetail["revisions"][number];
 
 function Actions({ unit }: { unit: UnitDetail }) {
   const { name, source, replicas, text } = unit;
-  const canRun = unit.desired !== null && (!isTemplate(name) || replicas !== null);
+  // A replica follows its template.
+  const canRun = unit.desired !== null && source === name && (!isTemplate(name) || replicas !== null);
   const isStarted = unit.desired === "launched";
   const simple = (verb: string, action: "start" | "stop" | "restart") => (
     <ActionButton verb={verb} title={`${verb} ${name}`} action={() => ({ action, unit: name })} isDisruptive={action === "stop"} />

@@ -165,6 +165,7 @@ mod tests {
         let line = MachineRebootStatus {
             stored_phase: Default::default(),
             is_obstructed: false,
+            is_cancellable: false,
             machine: id.clone(),
             hostname: None,
             holds_lock: true,
