@@ -1,5 +1,6 @@
 //! The details of one unit, one machine and one reboot group.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -12,7 +13,7 @@ use muster_cluster::view::job_status::{is_job, job_state, next_run_text, result_
 use muster_cluster::view::secrets::secret_rows;
 use muster_cluster::view::update_status::UpdateStatus;
 use muster_cluster::{ClusterView, Directories, Scope, Snapshot};
-use muster_heartbeat::expected::expectation_statuses;
+use muster_heartbeat::expected::{ExpectationState, expectation_statuses};
 use muster_heartbeat::list::{HeartbeatStatus, list_heartbeats};
 use muster_model::records::certificate::{
     ADMISSIONS_DIR, AdmissionRecord, REVOCATIONS_DIR, admission_to_revocation_key,
@@ -195,18 +196,30 @@ pub(crate) async fn show_heartbeats(client: &Client) -> ApiResult {
     // A narrowed role may allow no expectations.
     let directories =
         Directories { required: &[model::HEARTBEATS_DIR, model::MACHINES_DIR], optional: &[EXPECTED_DIR] };
-    let statuses =
-        expectation_statuses(&Snapshot::load_scope(client, directories, Scope::heartbeats(None)).await?);
+    let snapshot = Snapshot::load_scope(client, directories, Scope::heartbeats(None)).await?;
     let live = list_heartbeats(client, None).await.map_err(ApiError::unavailable)?.heartbeats;
-    let expected = statuses.into_iter().map(|it| {
+    let mut succeeded = BTreeMap::<_, Vec<_>>::new();
+    for ((name, source), _) in
+        snapshot.receipts.all_valid().filter(|(_, it)| it.status == 0 && !it.is_placeholder)
+    {
+        succeeded.entry(name).or_default().extend(source.machine().map(|id| (id, ExpectationState::OnTime)));
+    }
+    let expected = expectation_statuses(&snapshot).into_iter().map(|it| {
+        let mut machines = BTreeMap::from_iter(succeeded.get(&it.name).into_iter().flatten().copied());
+        machines.extend(
+            it.failures.iter().filter_map(|(source, _)| Some((source.machine()?, ExpectationState::Failed))),
+        );
+        machines.extend(it.machines.iter().map(|(id, state)| (id, *state)));
         json!({
             "name": it.name,
             "state": it.state,
             "every_seconds": it.expectation.every_seconds,
             "at": it.expectation.calendar,
+            "grace_seconds": it.expectation.grace_seconds,
             "instances": it.instances,
             "min": it.expectation.required_instances(),
-            "last": it.last.map(|(_, receipt)| receipt),
+            "machines": machines,
+            "last": it.last_beat(),
         })
     });
     json_response(

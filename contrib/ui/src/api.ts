@@ -307,17 +307,21 @@ export type UnitUsage = Record<string, { cpu_us: number; memory_bytes: number; m
 
 // GET /ui/api/heartbeats -> Heartbeats
 
+export type ExpectationState = "on_time" | "waiting" | "overdue" | "failed";
+
 export interface Heartbeats {
   live: { name: string; machine: MachineId; state: string; address: string | null; seconds_left: number | null }[];
   expected: {
     name: string;
-    state: "on_time" | "waiting" | "overdue" | "failed";
+    state: ExpectationState;
     every_seconds: number;
     /** The calendar, which replaces `every_seconds`. */
     at: string | null;
+    grace_seconds: number;
     instances: number;
     min: number;
-    /** The last beat, unless it has expired. */
+    /** The machines that are expected, or that have reported. */
+    machines: Record<MachineId, ExpectationState>;
     last: { at: Time; status: number } | null;
   }[];
 }

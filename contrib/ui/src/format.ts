@@ -39,6 +39,13 @@ export function duration(ms: number): string {
   return `${Math.floor(seconds / 86400)} days`;
 }
 
+/** A period as the user has set it, such as "2 h 50 min". */
+export function exactDuration(seconds: number): string {
+  const days = Math.floor(seconds / 86400);
+  const rest = [`${Math.floor(seconds / 3600) % 24} h`, `${Math.floor(seconds / 60) % 60} min`, `${seconds % 60} s`];
+  return [count(days, "day"), ...rest].filter((part) => !part.startsWith("0 ")).join(" ") || "0 s";
+}
+
 export function timeOfDay(time: string | number): string {
   const date = new Date(time);
   return [date.getHours(), date.getMinutes(), date.getSeconds()].map(twoDigits).join(":");

@@ -6,11 +6,12 @@ import { ProblemList } from "../components/Problems";
 import { type Column, Table } from "../components/Table";
 import { Clock, FilterInput, Loaded, MachineLink, PageHeader, Panel, State } from "../components/basics";
 import { useFetched } from "../fetched";
-import { duration, matcher } from "../format";
+import { count, duration, exactDuration, matcher, naturalKey } from "../format";
 import type { Route } from "../router";
 import { byState } from "../states";
 
 const POLL_INTERVAL_MS = 5_000;
+const MAX_LISTED_MACHINES = 5;
 
 export const HEARTBEAT_COLUMNS: Column<HeartbeatLists["live"][number]>[] = [
   { title: "Name", sort: (beat) => beat.name, class: "name", cell: (beat) => beat.name },
@@ -29,11 +30,30 @@ const LIVE_COLUMNS: typeof HEARTBEAT_COLUMNS = [
   { title: "Machine", class: "name", sort: (beat) => machineName(beat.machine), cell: (beat) => <MachineLink id={beat.machine} /> },
 ];
 
+/** The result of each machine, the worst first. */
+function Results({ machines }: Pick<HeartbeatLists["expected"][number], "machines">) {
+  const results = Object.entries(machines).map(([id, state]) => ({ id, label: state.replace("_", " ") }));
+  const order = ({ id, label }: (typeof results)[number]) => `${byState(label)} ${naturalKey(machineName(id))}`;
+  results.sort((a, b) => (order(a) < order(b) ? -1 : 1));
+  return (
+    <>
+      {results.slice(0, MAX_LISTED_MACHINES).map(({ id, label }) => (
+        <div key={id}>
+          <MachineLink id={id} /> <State label={label} />
+        </div>
+      ))}
+      {results.length > MAX_LISTED_MACHINES && `and ${count(results.length - MAX_LISTED_MACHINES, "more machine")}`}
+    </>
+  );
+}
+
 const EXPECTED_COLUMNS: Column<HeartbeatLists["expected"][number]>[] = [
   { title: "Name", class: "name", sort: (row) => row.name, cell: (row) => <span>{row.name}</span> },
   { title: "State", sort: (row) => byState(row.state), cell: (row) => <State label={row.state.replace("_", " ")} /> },
-  { title: "Every", class: "number", sort: (row) => row.every_seconds, cell: (row) => row.at ?? duration(row.every_seconds * 1000) },
+  { title: "Every", class: "number", sort: (row) => row.every_seconds, cell: (row) => row.at ?? exactDuration(row.every_seconds) },
+  { title: "Grace", class: "number optional", sort: (row) => row.grace_seconds, cell: (row) => exactDuration(row.grace_seconds) },
   { title: "Instances", class: "number optional", sort: (row) => row.instances, cell: (row) => `${row.instances} of ${row.min}` },
+  { title: "Machines", class: "text", cell: (row) => <Results machines={row.machines} /> },
   {
     title: "Last beat",
     class: "text",
@@ -48,10 +68,12 @@ const EXPECTED_COLUMNS: Column<HeartbeatLists["expected"][number]>[] = [
 ];
 
 export function Heartbeats({ query }: Route) {
-  const problems = useCluster().summary!.problems.filter(({ subject }) => ["heartbeat", "channel"].includes(subject.type));
-  const lists = useFetched<HeartbeatLists>("heartbeats", problems.length, POLL_INTERVAL_MS);
+  const allProblems = useCluster().summary!.problems.filter(({ subject }) => ["heartbeat", "channel"].includes(subject.type));
+  const lists = useFetched<HeartbeatLists>("heartbeats", allProblems.length, POLL_INTERVAL_MS);
   const matches = matcher(query.q);
-  const isFound = ({ name }: { name: string }) => matches(() => name);
+  const problems = allProblems.filter(({ text }) => matches(() => text));
+  const isFound = (row: { name: string; machine?: string; machines?: object }) =>
+    matches(() => [row.name, ...(row.machine ? [row.machine] : Object.keys(row.machines ?? {})).map(machineName)].join(" "));
   return (
     <>
       <PageHeader title="Heartbeats">
