@@ -237,6 +237,7 @@ async fn route(call: &ApiCall) -> ApiResult {
             let response = Box::pin(logs::open_log_stream(call, client, session.clone())).await?;
             polling::keep_if_polled(call, &session, response)
         }
+        ("GET", "update-log") => Box::pin(logs::show_failed_update_log(call, client, &session)).await,
         ("GET", "log-file") => Box::pin(logs::download_log(call, client, session.clone())).await,
         ("POST", "action") => Box::pin(actions::handle_action(call, client, account)).await,
         (method, _) => {

@@ -100,13 +100,8 @@ impl FullExplanation {
             }
             ProblemKind::UpdateFailed => {
                 explanation.history.notes.extend(revert_note(view, unit));
-                match view.updates.get(unit).and_then(|progress| progress.failed_copy.clone()) {
-                    Some(FailedCopy { unit: copy, machine }) => {
-                        let failed_at = time_of_update_failure(reader.client(), unit).await?;
-                        failed_at.map(|time| ((copy, machine), Some(time)))
-                    }
-                    None => None,
-                }
+                let failure = update_failure(reader.client(), view, unit).await?;
+                failure.map(|(copy, time)| (copy, Some(time)))
             }
             ProblemKind::UnitFailed | ProblemKind::UnitRestarting | ProblemKind::UnitUnhealthy => {
                 // The error of the agent is already in the problem's text.
@@ -193,15 +188,22 @@ fn revert_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
     })
 }
 
-async fn time_of_update_failure(
+/// Returns the copy that has failed the latest update of `unit`, and the time of that failure.
+pub async fn update_failure(
     client: &Client,
+    view: &ClusterView,
     unit: &UnitName,
-) -> Result<Option<Timestamp>, TimelineError> {
+) -> Result<Option<((UnitName, MachineId), Timestamp)>, TimelineError> {
+    let failed_copy = view.updates.get(unit).and_then(|progress| progress.failed_copy.clone());
+    let Some(FailedCopy { unit: copy, machine }) = failed_copy else { return Ok(None) };
     let query = TimelineQuery {
         unit: Some(unit.to_string()),
         limit: Some(MAX_SEARCHED_EVENTS),
         ..Default::default()
     };
     let events = timeline::fetch(client, &query).await?.events;
-    Ok(events.iter().rfind(|event| event.kind == EventKind::UpdateFailed).map(|event| event.time))
+    Ok(events
+        .iter()
+        .rfind(|event| event.kind == EventKind::UpdateFailed)
+        .map(|event| ((copy, machine), event.time)))
 }

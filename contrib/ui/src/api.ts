@@ -287,6 +287,15 @@ export interface Update {
   failure: string;
 }
 
+// GET /ui/api/update-log?name=web@.service -> LogExcerpt of the copy that has failed the latest update, or null
+
+export interface LogExcerpt {
+  unit: string;
+  machine: MachineId;
+  lines: string[];
+  error?: string;
+}
+
 export interface Job {
   schedule: string[];
   /** Says when the job runs next, or why it does not. */

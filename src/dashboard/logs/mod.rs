@@ -18,17 +18,19 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::bytes::Bytes;
 
-use muster_base::ids::MachineId;
+use muster_base::ids::{MachineId, UnitName};
 use muster_base::process;
 use muster_base::util::collect::CollectMap;
 use muster_client::Client;
-use muster_status::logs::{FollowEvent, JournalEntry, JournalFollowers, JournalHistory};
+use muster_cluster::{ClusterView, Scope};
+use muster_status::explanation::update_failure;
+use muster_status::logs::{FollowEvent, JournalEntry, JournalFollowers, JournalHistory, read_last_lines};
 
 use super::error::ApiError;
 use super::live::encode_event;
 use super::sign_in::Session;
 use super::stream::{END_EVENT_SEND_TIMEOUT, event_stream, streamed_response};
-use super::{ApiCall, ApiResult};
+use super::{ApiCall, ApiResult, json_response};
 use sources::LogSources;
 
 const DEFAULT_LINE_COUNT: u32 = 200;
@@ -98,6 +100,17 @@ pub(crate) async fn open_log_stream(call: &ApiCall, client: &Client, session: Se
             error = send_lines(&sources, lines as usize, &events) => error,
         }
     })
+}
+
+/// Responds with the last lines of the copy that has failed a unit's latest update, as `muster why` shows them.
+pub(crate) async fn show_failed_update_log(call: &ApiCall, client: &Client, session: &Session) -> ApiResult {
+    let name: UnitName = call.required_param("name")?;
+    let view = ClusterView::load_scope(client, Scope::units([&name])).await?;
+    let Some((copy, time)) = update_failure(client, &view, &name).await? else { return json_response(()) };
+    require_access(session, std::slice::from_ref(&copy.0), view.units.contains_key(&name)).await?;
+    let machines =
+        view.machine_info(&copy.1).map(|info| (copy.1.clone(), info.clone())).into_iter().collect_map();
+    json_response(read_last_lines(&call.dashboard.agent_client(&machines)?, &view, copy, Some(time)).await)
 }
 
 /// Sends the last `count` lines, and then new ones. A slow browser applies backpressure to the agents. Send errors can be

@@ -150,6 +150,14 @@ function UnitLogs({ unit, rows, past }: { unit: string; rows: UnitRow[]; past: T
   );
 }
 
+/** After a failed update, the latest revision is not the one that runs. */
+function revisionState({ update }: UnitDetail, revision: number): string | undefined {
+  if (!update?.failure) return undefined;
+  if (revision === update.revision) return "failed";
+  if (revision === update.stable_revision) return update.state === "reverted" ? "running" : "last healthy";
+  return undefined;
+}
+
 function History({ unit }: { unit: UnitDetail }) {
   const { source, revisions } = unit;
   const latest = revisions.at(-1)!.revision;
@@ -163,6 +171,10 @@ function History({ unit }: { unit: UnitDetail }) {
     useFetched<{ text: string }>(revision === undefined ? null : withQuery("unit-text", { name: source, revision }));
   const [after, before] = [useText(shown), useText(previous)];
 
+  const stateCell = ({ revision }: Revision) => {
+    const label = revisionState(unit, revision);
+    return label && <State label={label} tone={label === "failed" ? "error" : "ok"} />;
+  };
   const columns: Column<Revision>[] = [
     {
       title: "Revision",
@@ -175,6 +187,7 @@ function History({ unit }: { unit: UnitDetail }) {
     },
     { title: "Submitted", sort: (row) => row.since, cell: ({ since }) => <Clock time={since} /> },
     { title: "By", sort: (row) => row.by, class: "name", cell: ({ by }) => by },
+    ...(unit.update?.failure ? [{ title: "State", cell: stateCell }] : []),
   ];
   const restore = unit.writable && shown !== latest && (
     <ActionButton
@@ -253,6 +266,12 @@ export function Unit({ name }: Route) {
           {running.length > 0 && <UsagePanel copies={running} />}
           {unit && unit.text !== null && (
             <Panel title="Unit file">
+              {unit.update?.failure && (
+                <Note>
+                  <State label="failed" /> This is {revisionName(unit.update.revision)}.{" "}
+                  {unit.update.state === "reverted" && `The update was reverted to ${revisionName(unit.update.stable_revision)}.`}
+                </Note>
+              )}
               <TextBlock label="Text of the unit file">{unit.text}</TextBlock>
             </Panel>
           )}
