@@ -5,18 +5,19 @@ import { type Fetched, useFetched } from "../fetched";
 import { withQuery } from "../http";
 import { href, machineHref, unitHref } from "../router";
 import { usePage } from "./Table";
-import { Clock, Loaded, Note, Panel, WithCommands } from "./basics";
+import { Clock, Loaded, Note, Panel, WithCommands, readable } from "./basics";
 
 const MAX_SUBJECT_EVENTS = 100;
 
 function EventItem({ event }: { event: TimelineEvent }) {
+  const text = readable(event.text);
   const target = event.unit ? unitHref(event.unit) : event.machine && machineHref(event.machine);
   return (
     <li>
       <Clock time={event.time} />
       {event.level === "info" ? <span /> : <span class={`state ${event.level}`} role="img" aria-label={event.level} />}
       <span>
-        {target ? <a href={target}>{event.text}</a> : event.text} {event.user && <span class="muted">by {event.user}</span>}{" "}
+        {target ? <a href={target}>{text}</a> : text} {event.user && <span class="muted">by {event.user}</span>}{" "}
         {event.repeats && (
           <span class="tag">
             {event.repeats.count} times since <Clock time={event.repeats.since} />

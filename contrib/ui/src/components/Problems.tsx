@@ -7,7 +7,7 @@ import { useFetched } from "../fetched";
 import { count } from "../format";
 import { withQuery } from "../http";
 import { href, keyHref, machineHref, unitHref } from "../router";
-import { Age, WithCommands } from "./basics";
+import { Age, WithCommands, readable } from "./basics";
 
 /** Number of problems of one kind that are shown before the user asks for all. */
 const MAX_FIRST_PER_KIND = 3;
@@ -62,7 +62,7 @@ function ProblemRow({ problem, effects, isFirst }: { problem: Problem; effects: 
             for <Age time={since} />
           </span>
         )}
-        {effects.length > 0 && <span class="muted effects">{effects.map((effect) => effect.text).join("; ")}</span>}
+        {effects.length > 0 && <span class="muted effects">{effects.map((effect) => readable(effect.text)).join("; ")}</span>}
       </p>
       {command && <code class="tag">{command}</code>}
     </li>

@@ -8,7 +8,7 @@ import { restoreLineEndings, withLineFeeds } from "../lineEndings";
 import { route } from "../router";
 import { Signal, useSignal } from "../signal";
 import { Diff } from "./Diff";
-import { ErrorNote, Note, TextBlock, WithCommands } from "./basics";
+import { ErrorNote, Note, TextBlock, WithCommands, readable } from "./basics";
 
 const NOTICE_TIMEOUT_MS = 8_000;
 
@@ -84,7 +84,7 @@ function Plan({ plan }: { plan: ActionResult }) {
       ) : (
         <pre class="text plan" tabIndex={0} role="group" aria-label="Planned changes">
           {plan.lines.map((line) => (
-            <span class="line">{line}</span>
+            <span class="line">{readable(line)}</span>
           ))}
         </pre>
       )}

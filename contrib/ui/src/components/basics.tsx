@@ -50,7 +50,7 @@ export function Note({ children }: Children) {
 export function ErrorNote({ children }: Children) {
   return (
     <p class="note error" role="alert">
-      <span class="state error">Error:</span> {children}
+      <span class="state error">Error:</span> {typeof children === "string" ? <WithCommands text={children} /> : children}
     </p>
   );
 }
@@ -104,9 +104,15 @@ export function MachineLink({ id }: { id: MachineId | null }) {
   return id ? <a href={machineHref(id)}>{machineName(id)}</a> : null;
 }
 
+/** A machine's id that stands alone, unlike one in a key or a unit's name. */
+const MACHINE_ID = /(?<![\w/@=:.-])[0-9a-f]{32}(?![\w/-]|\.\w)/g;
+
+/** Gives a sentence of the server the browser's time zone, and the names of machines. */
+export const readable = (text: string) => withLocalTimes(text).replace(MACHINE_ID, machineName);
+
 /** A sentence of the server, in which `backticks` mark commands. */
 export function WithCommands({ text }: { text: string }) {
-  return <>{text.split("`").map((part, index) => (index % 2 ? <code>{part}</code> : withLocalTimes(part)))}</>;
+  return <>{text.split("`").map((part, index) => (index % 2 ? <code>{part}</code> : readable(part)))}</>;
 }
 
 export function Meter({ label, value, max, format }: { label: string; value: number; max: number; format: (value: number) => string }) {

@@ -3,11 +3,11 @@
 import type { MachineId, RebootGroup, RebootPlan, RebootStatus } from "../api";
 import { machineName } from "../cluster";
 import { useFetched } from "../fetched";
-import { clock, withLocalTimes } from "../format";
+import { clock } from "../format";
 import { session, withQuery } from "../http";
 import { type Column, Table, byAge } from "./Table";
 import { ActionButton } from "./actions";
-import { Age, ErrorNote, MachineLink, State } from "./basics";
+import { Age, ErrorNote, MachineLink, State, readable } from "./basics";
 
 const MAX_LISTED_UNITS = 3;
 /** Predicted times move on while nothing else changes. */
@@ -28,7 +28,7 @@ export function GroupStatus({ group, isNamed }: { group: RebootGroup; isNamed?: 
       {group.paused !== null && <State label={`Paused${until}: ${group.paused}`} tone="held" />}
       {group.patch && (
         <span class="rollout">
-          <State label={`The ${withLocalTimes(group.patch.text)}.`} tone={group.patch.stopped ? "error" : "busy"} />
+          <State label={`The ${readable(group.patch.text)}.`} tone={group.patch.stopped ? "error" : "busy"} />
         </span>
       )}
     </p>
@@ -90,8 +90,6 @@ export function RebootControls({ group, status }: { group: RebootGroup; status: 
   );
 }
 
-const withMachineNames = (text: string) => text.replace(/\b[0-9a-f]{32}\b/g, machineName);
-
 function describeUnits(verb: string, items: string[]): string {
   const listed = items.slice(0, MAX_LISTED_UNITS);
   const more = items.length > listed.length ? ` and ${items.length - listed.length} more` : "";
@@ -116,7 +114,7 @@ export function RebootQueue({ group, maxRows }: { group: RebootGroup; maxRows?: 
     const parts = [status.holds && "holds the lock", status.reason, turn?.blocked_by ?? status.waits_for, ...effects];
     return (
       <div class="spread">
-        <span>{withMachineNames(parts.filter(Boolean).join("; "))}</span>
+        <span>{readable(parts.filter(Boolean).join("; "))}</span>
         <RebootControls group={group} status={status} />
       </div>
     );

@@ -80,7 +80,7 @@ function Reboots({ id, groups, lastReboot }: { id: string; groups: RebootGroup[]
           ["Group", group?.id],
           ["Lock", status?.holds && "held"],
           ["Reason", status?.reason ?? required],
-          ["Waits for", status?.waits_for],
+          ["Waits for", status?.waits_for && <WithCommands text={status.waits_for} />],
           ["Last reboot", lastReboot && <Clock time={lastReboot} />],
         ]}
       />

@@ -82,7 +82,12 @@ function Status({ unit }: { unit: UnitDetail }) {
   const placed = placement && (
     <>
       {placement.machine ? <MachineLink id={placement.machine} /> : "nowhere"} since <Clock time={placement.since} />
-      {placement.reason && <span class="muted"> · {placement.reason}</span>}
+      {placement.reason && (
+        <span class="muted">
+          {" "}
+          · <WithCommands text={placement.reason} />
+        </span>
+      )}
     </>
   );
   return (
