@@ -32,7 +32,7 @@ export const isTemplate = (name: string) => /@\.[a-z]+$/.test(name);
 export const templateOf = (name: string) => name.replace(/@.*(\.[a-z]+)$/, "@$1");
 
 export function unitState(row: UnitRow): { label: string; tone: Tone } {
-  if (isTemplate(row.name)) return { label: "template", tone: row.attention ? "warning" : "idle" };
+  if (isTemplate(row.name)) return { label: row.replicas === 0 ? "no replicas" : "template", tone: row.attention ? "warning" : "idle" };
   const label = row.active || row.attention || row.desired === "launched" ? row.state : "inactive";
   return { label, tone: row.attention && toneOf(label) !== "error" ? "warning" : toneOf(label) };
 }

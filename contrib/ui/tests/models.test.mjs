@@ -48,3 +48,8 @@ test("a global unit counts on each machine, and a stopped one nowhere", () => {
   const global = ["m1", "m2"].map((machine) => row(`a.service/${machine}`, "active", { global: true }));
   assert.deepEqual(servicesOf([...global, row("b.service/m1", "inactive", { desired: "loaded" })]).map(copyTones), [["ok", "ok"], []]);
 });
+
+test("a service that is scaled to zero is no mere template", () => {
+  const label = (more) => serviceState(servicesOf([row("a@.service/", "", more)])[0]).label;
+  assert.deepEqual([label({ replicas: 0 }), label({})], ["no replicas", "template"]);
+});
