@@ -23,6 +23,12 @@ fn long_services_and_their_problems_show_in_a_browser_and_behind_nginx() {
     run_steps("services.mjs");
 }
 
+#[test]
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_pages_agree_with_the_commands() {
+    run_steps("agreement.mjs");
+}
+
 fn run_steps(script: &str) {
     let is_installed = |program: &str| Command::new(program).arg("--version").output().is_ok();
     let chromium = std::env::var("MUSTER_CHROMIUM").unwrap_or_else(|_| "chromium".to_string());
