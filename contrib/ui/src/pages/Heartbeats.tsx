@@ -8,7 +8,7 @@ import { Clock, FilterInput, Loaded, MachineLink, PageHeader, Panel, State } fro
 import { useFetched } from "../fetched";
 import { count, duration, exactDuration, matcher, naturalKey } from "../format";
 import type { Route } from "../router";
-import { byState } from "../states";
+import { byState, toneOf } from "../states";
 
 const POLL_INTERVAL_MS = 5_000;
 const MAX_LISTED_MACHINES = 5;
@@ -39,7 +39,7 @@ function Results({ machines }: Pick<HeartbeatLists["expected"][number], "machine
     <>
       {results.slice(0, MAX_LISTED_MACHINES).map(({ id, label }) => (
         <div key={id}>
-          <MachineLink id={id} /> <State label={label} />
+          <State label={`${machineName(id)} ${label}`} tone={toneOf(label)} />
         </div>
       ))}
       {results.length > MAX_LISTED_MACHINES && `and ${count(results.length - MAX_LISTED_MACHINES, "more machine")}`}
